@@ -15,7 +15,7 @@ pytest.importorskip("peft")
 pytestmark = pytest.mark.integration
 HERE = Path(__file__).parent
 PRELOADED = ("peft", "transformers.models.llama.modeling_llama")
-MODELS = ["tied", "untied", "mixtral", "gpt_neox"]
+MODELS = ["tied", "untied", "mixtral", "gpt_neox", "merged"]
 METHODS = [
     "lora",
     "dora",

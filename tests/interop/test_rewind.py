@@ -22,6 +22,7 @@ from procguard.snapshots.format import Job, Part
 from procguard.snapshots.owners import claim
 from procguard.snapshots.storage.bucket import BucketStorage
 from procguard.snapshots.storage.locations import locate
+from procguard.snapshots.trainings.kept_files import BEST_MODEL, KeptFiles
 from tests.adapters.torch.one_world import worlds
 from tests.cli.test_checkpoints import flip, run, save
 from tests.snapshots.conftest import azure_url, azurite_process, minio_process, place, server, url  # noqa: F401
@@ -78,6 +79,30 @@ def test_a_rewind_deletes_nothing_and_can_be_repeated(place):  # noqa: F811
     kept = [name for name in directory.storage.names() if name.startswith("step-") and ".dcp" in name]
     verified = {run("verify", f"{place}/{name}").output for name in kept}
     assert verified == {f"step {step}: ok\n" for step in (2, 3, 5)}
+
+
+def test_the_best_model_of_the_abandoned_steps_outlives_the_next_one(place, tmp_path_factory):  # noqa: F811
+    directory, output = saved(place), tmp_path_factory.mktemp("output")
+    (output / "weights").write_text("abandoned")
+    KeptFiles(directory.path).store(output, ["weights"], 3)
+    run("rewind", place, "--step=1")
+    (output / "weights").write_text("next")
+    KeptFiles(directory.path).store(output, ["weights"], 3)
+    (kept,) = (name for name in directory.storage.names() if name.startswith(f"{BEST_MODEL}.rewound-"))
+    assert directory.storage.read(f"{kept}/weights", 99) == b"abandoned"
+
+
+@pytest.mark.slow
+def test_a_rewound_trainer_names_a_best_model_that_no_longer_exists(tmp_path, caplog):
+    best_model = pytest.importorskip("procguard.adapters.torch.one_world.transformers_best_model")
+    state = SimpleNamespace(best_model_checkpoint=str(tmp_path / "checkpoint-1"))
+    trainer = SimpleNamespace(state=state, is_world_process_zero=lambda: True)
+    saved(tmp_path)
+    best_model.warn_of_deleted_best_model(trainer, tmp_path)
+    assert "no longer exists" not in caplog.text
+    run("rewind", tmp_path, "--step=1")
+    best_model.warn_of_deleted_best_model(trainer, tmp_path)
+    assert "checkpoint-1, no longer exists" in caplog.text
 
 
 def test_a_rewind_that_is_interrupted_at_any_write_can_be_completed(place, monkeypatch):  # noqa: F811

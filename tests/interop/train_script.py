@@ -26,6 +26,8 @@ model = transformers.AutoModelForCausalLM.from_pretrained("base")
 layers = model.base_model.layers
 if "resized" in features:
     model.resize_token_embeddings(22, mean_resizing=False)
+if "merged" in features:
+    model = peft.get_peft_model(model, ADAPTERS["lora"]()).merge_and_unload().requires_grad_()
 for method in features & ADAPTERS.keys():
     name = "mine" if "named" in features else "default"
     if "injected" in features:

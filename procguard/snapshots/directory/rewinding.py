@@ -14,7 +14,7 @@ from procguard.snapshots.directory.publishing import CheckpointDirectory
 from procguard.snapshots.finished import ENDED_FILE
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.trainings.files import BYTES_MAX, IDENTITY_FILE
-from procguard.snapshots.trainings.kept_files import BEST_MODEL
+from procguard.snapshots.trainings.kept_files import BEST_MODEL, KeptFiles
 
 REWIND_FILE = ".procguard-rewind"
 """Holds a random ID of the job's latest rewind, by which experiment trackers learn that steps will differ."""
@@ -32,6 +32,9 @@ def rewind_training(directory: CheckpointDirectory, step: int, label: str) -> li
     newer = sorted(stored for stored in directory.steps() if stored > step)
     if newer:
         for name in _records_after(directory.storage, step):
+            if name.startswith(BEST_MODEL):  # the next end of the training replaces these weights
+                kept = name.removesuffix(".json")
+                KeptFiles(directory.path, kept).duplicate(f"{kept}.{label}")
             _set_aside_file(directory.storage, name, label)
     for stored in newer:
         directory.set_aside(stored, label)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -52,12 +52,16 @@ class KeptFiles:
 
     def index_at(self, final_step: int) -> Index | None:
         """Return the index if there is a complete copy from a training that ended at ``final_step``."""
+        index = self._read_index()
+        return index if index is not None and index.final_step == final_step else None
+
+    def _read_index(self) -> Index | None:
         try:
             content = self._storage.read(self._index_name, CHUNK_BYTES)
             index: Index = msgspec.json.decode(content, type=resolved(Index))
         except (FileNotFoundError, msgspec.DecodeError):
             return None
-        return index if index.final_step == final_step else None
+        return index
 
     def store(self, root: Path, names: Sequence[str], final_step: int) -> None:
         """Copy the files ``names`` under ``root``. A failure only logs a warning."""
@@ -65,15 +69,21 @@ class KeptFiles:
             self._storage.delete(self._index_name)
             if isinstance(self._directory, Path):
                 shutil.rmtree(self._directory / self._name, ignore_errors=True)
-            for name in names:
-                source = root / name
-                with source.open("rb") as file, self._new_file(name, source.stat().st_size) as target:
-                    shutil.copyfileobj(file, target, CHUNK_BYTES)
+            self._copy(root, names)
             if names:
                 index = Index(final_step, list(names), _times_of(root, names))
                 self._storage.put(self._index_name, msgspec.json.encode(index))
         except OSError as error:
             _log.warning("A restart depends on the model in %s, which could not be copied: %s", root, error)
+
+    def duplicate(self, name: str) -> None:
+        """Keep the files under another name too, where a later ``store`` does not replace them."""
+        if isinstance(self._directory, Path):
+            with suppress(FileNotFoundError):
+                shutil.copytree(self._directory / self._name, self._directory / name, dirs_exist_ok=True)
+        elif (index := self._read_index()) is not None:
+            with self.local_root(index) as root:
+                KeptFiles(self._directory, name)._copy(root, index.files)
 
     @contextmanager
     def local_root(self, index: Index) -> Iterator[Path]:
@@ -86,6 +96,12 @@ class KeptFiles:
             for name in index.files:
                 self._download(name, root)
             yield root
+
+    def _copy(self, root: Path, names: Sequence[str]) -> None:
+        for name in names:
+            source = root / name
+            with source.open("rb") as file, self._new_file(name, source.stat().st_size) as target:
+                shutil.copyfileobj(file, target, CHUNK_BYTES)
 
     def _download(self, name: str, root: Path) -> None:
         path = (root / name).resolve()

@@ -70,7 +70,8 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
     assert "_getframe" in found.pop("internals/frames.py")
     assert "gc" in found.pop("internals/references.py")
     assert "_fqns" in found.pop("internals/flat_parameters.py")
-    assert found.pop("state/description/lightning.py") == {"_hparams_name"}  # the export tests use it
+    # The export tests use these.
+    assert found.pop("state/description/lightning.py") == {"_hparams_name", "_make_pruning_permanent"}
     # These are Fabric's, which the tests of epoch loops use.
     assert found.pop("state/script/wrappers.py") <= {
         "_FabricModule",

@@ -13,6 +13,7 @@ from procguard.system.network.connections import Connection, connections_of
 from stress.nemesis.hosts import host_name
 from stress.nemesis.node_loss.job import lighthouse_host
 from tests.agent.hangs.standstill_job import StandstillJob
+from tests.harness.devices import ON_GPU
 
 
 def test_a_peer_that_does_not_read_leaves_data_in_flight_but_is_not_silent():
@@ -50,6 +51,13 @@ def test_a_link_is_down_only_if_both_a_connection_and_the_probe_fail():
         ("mismatch", "mismatched collectives: rank 1"),
         ("cycle", "barrier #2 of group 1"),
         ("cycle_in_a_first_collective", "in cycle_in_a_first_collective"),
+        pytest.param(
+            "cycle_in_a_first_collective",
+            "called barrier #1 of group 2",
+            marks=pytest.mark.xfail(
+                ON_GPU, strict=True, reason="the recorder lacks an NCCL group's first call"
+            ),
+        ),
         ("metric_on_one_rank", "called all_reduce #11 in metric_on_one_rank"),
         ("cycle_of_receives", "waited for each other"),
         ("stopped_rank", "has suspended rank 1"),

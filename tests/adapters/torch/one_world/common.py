@@ -38,7 +38,11 @@ def inject(step):
     """``FAULTS=SIGKILL:5,SIGTERM:9`` signals the last rank once in each of those steps."""
     for fault in os.environ.get("FAULTS", "").split(","):
         name, _, at = fault.partition(":")
-        if at == str(step) and rank() + 1 == int(os.environ["WORLD_SIZE"]) and not Path(fault).exists():
+        if (
+            at == str(step)
+            and rank() + 1 == int(os.environ.get("WORLD_SIZE", "1"))
+            and not Path(fault).exists()
+        ):
             Path(fault).touch()
             os.kill(os.getpid(), signal.Signals[name])
 

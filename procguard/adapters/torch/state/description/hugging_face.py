@@ -50,6 +50,8 @@ def describe_peft(model: LiveModel) -> PeftModel | None:
     is_injected = not _is_peft_model(found.module)
     base = found.module if is_injected else found.module.get_base_model()
     adapters = {name: _adapter_config(config, base) for name, config in found.module.peft_config.items()}
+    if is_injected and all(adapter_of(name, adapters) is None for name in model.weights_under(found.prefix)):
+        return None  # in peft 0.17, ``merge_and_unload`` leaves the configuration behind
     embeddings = [base.get_input_embeddings(), base.get_output_embeddings()] if _is_resized(base) else []
     resized = tuple(
         layer.prefix.removeprefix(found.prefix) for layer in model.modules(embeddings.__contains__)
