@@ -69,7 +69,12 @@ class ScriptExit:
         if self._outermost is None:
             atexit.register(self._read_frame)
             self._code.install()
-        frame = sys._current_frames().get(threading.main_thread().ident or 0)
+        frame: FrameType | None
+        if threading.current_thread() is threading.main_thread():
+            # In Python 3.11, a garbage collection inside ``sys._current_frames`` can deadlock.
+            frame = sys._getframe()
+        else:
+            frame = sys._current_frames().get(threading.main_thread().ident or 0)
         while frame is not None:
             self._outermost = frame
             frame = frame.f_back
