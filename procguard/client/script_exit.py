@@ -18,6 +18,7 @@ from types import FrameType
 from typing import Any
 
 from procguard.hook.exit_calls import EXIT_FUNCTIONS, ExitFunction, is_success
+from procguard.system.stacks import current_frames
 
 
 class Ending(enum.Enum):
@@ -69,12 +70,7 @@ class ScriptExit:
         if self._outermost is None:
             atexit.register(self._read_frame)
             self._code.install()
-        frame: FrameType | None
-        if threading.current_thread() is threading.main_thread():
-            # In Python 3.11, a garbage collection inside ``sys._current_frames`` can deadlock.
-            frame = sys._getframe()
-        else:
-            frame = sys._current_frames().get(threading.main_thread().ident or 0)
+        frame = current_frames().get(threading.main_thread().ident or 0)
         while frame is not None:
             self._outermost = frame
             frame = frame.f_back

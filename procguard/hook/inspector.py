@@ -144,7 +144,7 @@ class Inspector:
         with suppress(Exception):  # inspecting user objects can raise; keep the partial state
             self._add_threads(state)
         with suppress(Exception):  # sys._current_exceptions() needs Python 3.10, and holds tuples before 3.12
-            handled: Any = sys._current_exceptions().get(self._main_thread)
+            handled: Any = stacks.current_exceptions().get(self._main_thread)
             error = handled[1] if isinstance(handled, tuple) else handled
             state.update(self._exceptions.latest(error, is_exiting=state["is_exiting"]))
         return {**state, **self._collectives(with_stacks=True)}

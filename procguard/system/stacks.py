@@ -10,8 +10,9 @@ import gc
 import re
 import signal
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
+from typing import Any
 
 STACK_SIGNAL = int(signal.SIGRTMIN) + 9
 """Makes ``faulthandler`` dump all stacks to stderr."""
@@ -31,11 +32,21 @@ Stack = list[tuple[str, int, str]]
 
 
 def current_frames() -> dict[int, FrameType]:
-    """Return each thread's innermost frame. In Python 3.11, a collection in that call can deadlock."""
+    """Return each thread's innermost frame."""
+    return _without_collection(sys._current_frames)  # noqa: TID251
+
+
+def current_exceptions() -> dict[int, object]:
+    """Return the exception that each thread is handling."""
+    return _without_collection(sys._current_exceptions)  # noqa: TID251
+
+
+def _without_collection(read: Callable[[], dict[int, Any]]) -> dict[int, Any]:
+    """Read all threads. In Python 3.11, a garbage collection during such a call can deadlock."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
-        return sys._current_frames()
+        return read()
     finally:
         if was_enabled:
             gc.enable()
