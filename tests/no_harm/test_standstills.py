@@ -13,6 +13,7 @@ import pytest
 from stress.nemesis.hosts import host_name
 from stress.nemesis.node_loss.job import lighthouse_host
 from tests.agent.hangs.standstill_job import StandstillJob
+from tests.harness.devices import ON_GPU
 
 pytestmark = pytest.mark.slow
 
@@ -45,6 +46,7 @@ def assert_undisturbed(world):
         "long_kernel_on_one_rank",
         "long_kernel_during_an_asynchronous_collective",
         "native_call_on_the_line_of_a_wait",
+        *(["event_before_a_collective"] if ON_GPU else []),
         "uneven_pipeline",
     ],
 )

@@ -57,6 +57,23 @@ def long_kernel_during_an_asynchronous_collective():
     evaluation_during_an_asynchronous_collective(long_kernel)
 
 
+def event_before_a_collective():
+    """Rank 0 waits for a long kernel, and not for the collective that it has queued behind it."""
+    from tests.cuda.emulator import kernels
+
+    hosts = dist.new_group(backend="gloo")
+    metric = ones(1)
+    if rank == 0:
+        kernels.occupy_until(Path("go"))
+        event = torch.cuda.current_stream().record_event()
+        dist.all_reduce(metric)
+        event.synchronize()
+        dist.barrier(hosts)
+    else:
+        dist.barrier(hosts)
+        dist.all_reduce(metric)
+
+
 def native_call_on_the_line_of_a_wait():
     if rank == 0:
         work = dist.all_reduce(ones(1), group=other_group, async_op=True)
