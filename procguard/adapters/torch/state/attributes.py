@@ -8,6 +8,9 @@ and each of its *members* (attributes, slots and submodules) gets a *signature* 
 compares the signatures again, and encodes the members that have ever differed. A resume assigns them to the
 objects at the same paths. If two members hold one container or tensor, the first is its *home*, and the other
 is saved as an *alias* of it.
+
+Keys that begin with ``objects.TENSOR`` are a module's parameters and buffers. A node with ``is_data`` belongs
+to a dataset, whose large members are samples or caches, and are not saved.
 """
 
 from __future__ import annotations
@@ -83,7 +86,9 @@ class _Watch:
     initial: dict[str, Any] = field(default_factory=dict)
     """Each member's signature when training began."""
     scalars: dict[str, Any] = field(default_factory=dict)
+    """The initial scalar values, which an identity test compares faster than a signature."""
     identities: dict[str, int] = field(default_factory=dict)
+    """Each member's initial ``id``, which tells a change in place from an assignment."""
     changed: set[str] = field(default_factory=set)
     """A member that has changed once is saved from then on, and is no longer compared."""
     transforms: set[str] = field(default_factory=set)
@@ -139,6 +144,7 @@ class Attributes:
         """A tensor or list that serves as a dataset is data wherever it appears, such as in a sampler."""
         self.failure = ""
         self._working = set[str | None]()
+        """The paths of the objects whose ``state_dict()`` has succeeded at least once."""
         self.graph = ObjectGraph(
             roots(), saved=saved, excluded=excluded, data=data, follows_libraries=is_loader
         )
@@ -172,6 +178,7 @@ class Attributes:
         self.find_changes()
         self.failure = ""
         watches = [watch for watch in self._watches.values() if watch.changed or watch.declares]
+        # ``eval()`` changes every submodule, so those flags bypass the slower general encoder.
         modes = {watch.node.path: mode for watch in watches if (mode := watch.only_mode())}
         others = [watch for watch in watches if watch.node.path not in modes]
         record = self._record(
@@ -225,6 +232,11 @@ class Attributes:
                 yield watch, owner, objects.members_of(owner, with_tensors=watch.node.with_tensors)
 
     def _signature(self, node: Node, key: str, value: Any) -> Any:
+        """Return a member's signature.
+
+        For a value that cannot be examined in full, return a tuple that begins with ``_TOO_LARGE``. It shows
+        a replacement, but only some changes in place.
+        """
         try:
             if key.startswith(objects.TENSOR):
                 return tensor_signature(value)
@@ -358,6 +370,7 @@ class Attributes:
                 position, at which a replay of their iteration would then begin.
             marks: whether the members count as changed from now on.
         """
+        # The restarted script's values, which ``_take_back_inputs`` needs after they are overwritten.
         own_numbers = {
             path: _numbers_of(self._owner_at(path), record["members"][path])
             for path, saved in record["declared"].items()
@@ -387,6 +400,7 @@ class Attributes:
             return
         for key, restored in objects.members_of(owner).items():
             if key in own_numbers:
+                # If ``state_dict()`` computes with this member, an unusable value makes it raise.
                 objects.assign(owner, key, _MISSING)
                 is_input = _raises(declaration.save)
                 objects.assign(owner, key, own_numbers[key] if is_input else restored)
@@ -427,6 +441,7 @@ class Attributes:
                 decoder.load_members(path, owner, saved, set(record["replaced"].get(path, ())))
             if path in self._watches and self._watches[path].node.is_library_data:
                 del decoder.lost[reported:]  # these are caches and open files
+        # Aliases come last, because loading may replace the object at their home.
         for path, key, alias in aliases:
             try:
                 value = _member(self._owner_at(alias["owner"]), alias["key"])

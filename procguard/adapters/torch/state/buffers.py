@@ -1,4 +1,8 @@
-"""The buffers of a model that training has created, resized or set to None, such as a growing queue."""
+"""The buffers of a model that training has created, resized or set to None, such as a growing queue.
+
+``ModelState`` stores the result of ``changed`` in each snapshot, and passes it to ``reshape`` before a resume
+reads any tensor. At that time, a ``TensorNode`` (a shape and a dtype) stands in for each saved tensor.
+"""
 
 from __future__ import annotations
 

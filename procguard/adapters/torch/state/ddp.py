@@ -80,6 +80,7 @@ class _Wrapper:
         self._arrivals = Counter[int]()
         self._hooks: list[Any] = []
         self._has_loaded = False
+        """Whether the ranks have exchanged their saved orders."""
         if self._depends_on_order and ddp.static_graph and not internals.has_trained(ddp):
             trained = [parameter for parameter in ddp.parameters() if parameter.requires_grad]
             self._hooks = [parameter.register_post_accumulate_grad_hook(self._count) for parameter in trained]
@@ -129,6 +130,7 @@ class _Wrapper:
         ddp.require_forward_param_sync = saved["broadcasts_buffers"]
         counts = [int(index) for index in saved["arrivals"].split()]
         indices = [int(index) for index in saved["order"].split()]
+        # ``counts`` is saved only with ``static_graph``. A mismatch means that the record does not apply.
         if not self._depends_on_order or internals.has_trained(ddp) or bool(counts) != ddp.static_graph:
             return
         if not (self._has_loaded or ddp.static_graph):
@@ -137,6 +139,7 @@ class _Wrapper:
         order = [parameters[index] for index in indices]
         if order and {*map(id, order)} != {*map(id, internals.bucket_order(ddp))}:
             return  # the script has been edited to train other parameters
+        # A static graph first needs a pass in which DDP counts each parameter's gradients.
         if ddp.static_graph:
             self._stop_counting()
             self._arrivals.update(dict(zip(map(id, parameters), counts, strict=True)))

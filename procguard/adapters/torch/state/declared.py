@@ -1,4 +1,8 @@
-"""State that the script hands to ProcGuard by name, in ``Checkpointer(state=...)`` or by registering it."""
+"""State that the script hands to ProcGuard by name, in ``Checkpointer(state=...)`` or by registering it.
+
+``Registered`` and ``UnusedEntries`` are parts of a ``JobState``, so their ``load`` returns the names of what
+could not be restored.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +29,7 @@ def encoded(save: Callable[[], Any], load: Callable[[Any], object]) -> Declarati
 
 def declared_by(value: Any) -> Declaration:
     """Return the functions that save and load an object with ``state_dict`` and ``load_state_dict``."""
+    # A DeepSpeed engine or an FSDP1 model is saved through an adapter that needs no collectives.
     value = engine_state(value, []) or value
     if optimizers.is_sharded(value):
         return Declaration(partial(optimizers.record_of, value), partial(optimizers.load_record, value))
@@ -36,7 +41,10 @@ def declared_by(value: Any) -> Declaration:
 
 
 def overwritable_entries(objects: Mapping[str, Any]) -> set[KeyPath]:
-    """Return the entries of declared objects whose live tensors a load would overwrite or drop anyway."""
+    """Return the entries of declared objects whose live tensors a load would overwrite or drop anyway.
+
+    A resume reads straight into those tensors, so that it needs no memory for a second copy.
+    """
     entries: set[KeyPath] = set()
     for name, value in objects.items():
         if isinstance(value, torch.nn.Module):

@@ -22,6 +22,7 @@ DIGEST_BYTES = 16
 UPLOADED_BYTES = 8192 * ROW_BYTES
 JOINED_BYTES_MAX = 8 << 20
 """Smaller tensors are concatenated, because each digest costs a dozen operations."""
+# Fixed random multipliers: one for each 64-bit word of a row, and one for that word's upper half.
 _OF_WORDS, _OF_HALVES = np.frombuffer(WEIGHTS, "<i8").reshape(2, -1)
 
 

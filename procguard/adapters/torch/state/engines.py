@@ -205,6 +205,7 @@ class DeepSpeedState:
         getattr(live.get("loss_scaler"), "__dict__", {}).update(state["loss_scaler"])
         merged = live | state["optimizer"]
         if "state_dict_list" in inspect.signature(optimizer.load_state_dict).parameters:
+            # ZeRO expects the states of all ranks, but reads only this rank's entry.
             by_rank = [merged] * dist.get_world_size(self._engine.seq_data_parallel_group)
             optimizer.load_state_dict(by_rank, load_optimizer_states=True, load_from_fp32_weights=True)
         elif "param_groups" in merged:

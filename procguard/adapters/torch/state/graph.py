@@ -6,6 +6,12 @@ no object alive that supports weak references, since a script may drop a model t
 The search is breadth-first, and a path looks like ``trainer.state``. An object that may hold training state
 is *watched*: it gets a ``Node``, and ``Attributes`` saves the changes of its members. Other objects only get
 a name, so that references to them can be saved.
+
+A *value* (a container, tensor, array or RNG) is saved whole with its owner, so it needs no path of its own. A
+*part* is an object whose attributes may be training state: a module, a dataset, an object of one of the
+script's classes, or a library's object that has a ``state_dict`` or comes from its owner's library. Only
+roots and parts are watched. The *script* is all code outside of installed libraries, for which ``library_of``
+returns None.
 """
 
 from __future__ import annotations
@@ -34,6 +40,7 @@ DATA_ITEMS_MAX = 256
 OBJECTS_MAX = 200_000
 NESTING_MAX = 12
 ADDRESSES_FROM = 1 << 32
+"""An integer key of at least this size is taken for the ``id`` of an object."""
 LIBRARY_DEPTH_MAX = 6
 """How many objects of libraries may follow each other on a path. Submodules do not count."""
 
@@ -99,6 +106,7 @@ class ObjectGraph:
         self._saved = set(map(id, saved))
         self._pending = deque[Node]()
         counts = Counter[str]()
+        # The search skips objects that have a name, so naming these first keeps them from being watched.
         for instance in excluded:
             if type(instance) not in SCALARS and not any(instance is root for root in roots.values()):
                 name = type(instance).__name__
@@ -142,6 +150,7 @@ class ObjectGraph:
     def _watch(self, path: str, value: Any, *, is_data: bool, library_depth: int) -> None:
         path = self._name(path, value)
         is_module = isinstance(value, nn.Module)
+        # A sampler's large members are its order of the samples, which must not be dropped as a cache.
         is_data = (is_data or objects.is_dataset(value)) and not isinstance(value, Sampler)
         with_tensors = is_module and not is_data and id(value) not in self._saved
         is_library_data = is_data and objects.library_of(type(value)) not in _OWN_OR_STANDARD
@@ -159,6 +168,7 @@ class ObjectGraph:
 
     def _visit(self, node: Node) -> None:
         owner = node.get()
+        # A dataset's transforms often come from another library, and may keep their own RNG.
         follows_libraries = self._follows_libraries or node.is_data
         for key, member in objects.members_of(owner).items():
             limit = DATA_ITEMS_MAX if node.is_data else ITEMS_MAX
@@ -190,6 +200,7 @@ class ObjectGraph:
 
 
 def join(path: str, key: str) -> str:
+    """Return a member's path, without the prefix that marks a module's tensors among its members."""
     return f"{path}.{key.removeprefix(objects.TENSOR)}" if path else key
 
 

@@ -116,6 +116,8 @@ class JobState:
         if self.engine is not None:
             self._declared[ENGINE_KEY] = declared_by(self.engine)
         elif model is not None:
+            # ``named`` optimizers are saved by parameter name. The ``others`` are saved by index for each
+            # rank.
             named, others = divide(model, optimizers)
         self.model = _model_state(model, named, self.engine, has_shards=others.has_shards)
         self.model.loaded_in_place = {
@@ -138,6 +140,7 @@ class JobState:
         }
         self._script = objects
         self._loaded: AttributesRecord | None = None
+        """The record that ``load`` has applied, which ``finish_loading`` may have to apply again."""
         self._lost: list[str] = []
         self._lost_attributes: list[str] = []
 
@@ -270,6 +273,7 @@ class JobState:
     def load(self, state: dict[str, Any], saved: dict[str, Any], step: int) -> None:
         """Apply the results of ``ModelState.read`` and ``read``. ``finish_loading`` completes this."""
         records = state["parts"] if self._script.is_restored else _declared_part(state["parts"])
+        # This comes first, because it runs a backward pass whose hooks may change other state.
         if "ddp" in records:
             self._ddp.load(records["ddp"])
         self.model.load_model(state)
@@ -305,6 +309,8 @@ class JobState:
         record, self._loaded = self._loaded, None
         if record is None:
             return
+        # Streams and samplers (the *iterated* objects) load their own state only now. Earlier, it would have
+        # moved the position from which the loaders repeat the epoch.
         if has_replayed or self._attributes.has_other_iterated_state(record):
             with rng.preserved():
                 self._lost_attributes = self._attributes.apply(record, iterated=True)
@@ -370,6 +376,7 @@ def _model_state(
         combined = optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers)
         return ModelState(model, combined, _ddp_group_ranks(model, rank), is_whole_state=not has_shards)
     if isinstance(engine, DeepSpeedState) and engine.replicated:
+        # Below ZeRO 3, all ranks hold the same weights, and ``ModelState`` avoids saving them once per rank.
         (module, holders) = engine.replicated
         engine.saves_weights = False
         return ModelState(module, OptimizerList([]), holders, is_whole_state=False)

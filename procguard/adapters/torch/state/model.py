@@ -2,6 +2,9 @@
 
 As in ``torch.distributed.checkpoint.state_dict``, FQNs omit the prefixes added by DDP, ``torch.compile`` and
 activation checkpointing.
+
+A resume calls ``materialize``, ``describe_mismatch``, ``load_model`` and ``load_optimizer``, in this order. A
+*path* is the tuple of keys that leads to a tensor in the saved state.
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ class ParameterNames:
     def __init__(self, model: nn.Module) -> None:
         wrapped = {id(module) for module in ddp_modules(model)}
         prefixes = [f"{name}.".lstrip(".") for name, module in model.named_modules() if id(module) in wrapped]
+        # Inner wrappers come first, because their prefixes still contain the outer ``module.``.
         self._ddp_prefixes = prefixes[::-1]
         self._names: dict[str, str] = {}
 
@@ -291,6 +295,7 @@ class ModelState:
             for group, own in zip(saved["param_groups"], ours, strict=True)
         ]
         by_index = {indices.get(name, name): value for name, value in saved["state"].items()}
+        # The script has changed the dtype of these parameters, so their optimizer state has to follow.
         converted = {
             index
             for name, index in indices.items()
@@ -306,6 +311,7 @@ class ModelState:
     def _add_groups(self, optimizer: Any, missing: list[list[str]], added: dict[str, bool]) -> None:
         """Replay the ``add_param_group`` calls that were made before the checkpoint was saved."""
         names = {name for group in missing for name in group}
+        # Any other missing group is an edit of the script, which the caller reports as a mismatch.
         if names and names <= added.keys() - {name for group in self._param_group_fqns() for name in group}:
             restore_groups(optimizer, [[self.parameters[name] for name in group] for group in missing])
             for name in names:
@@ -315,6 +321,7 @@ class ModelState:
         return self.model.state_dict(keep_vars=True) if self._weights is None else self._weights.state_dict()
 
     def _param_group_fqns(self) -> list[list[str]]:
+        # Reversed, so that a tied parameter gets its first name.
         names = {id(parameter): name for name, parameter in reversed(self.parameters.items())}
         try:
             return [

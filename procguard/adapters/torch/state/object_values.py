@@ -45,6 +45,7 @@ NUMBERS_FROM = 256
 REMOVED = {TYPE_KEY: "removed"}
 """Stands for an attribute that training has deleted."""
 _DROPPED = object()
+"""Marks a dictionary entry of a declared state that cannot be restored, until ``decode`` removes it."""
 
 
 class Unrestorable(Exception):
@@ -163,6 +164,7 @@ class ObjectEncoder(Encoder):
         if isinstance(value, enum.Enum):
             return record | {TYPE_KEY: "enum member", "name": value.name, "value": convert(value.value)}
         base = next((base for base in objects.CONTAINER_BASES if isinstance(value, base)), None)
+        # A *part* is an object whose attributes may be training state, such as one of the script's classes.
         is_part = not objects.is_value(value) and objects.is_part_of(value, None, follows_libraries=False)
         is_library_data = objects.is_dataset(value) and objects.library_of(type(value)) is not None
         if self.is_in_dataset and type(value) is FunctionType and (name := transforms.function_name(value)):
@@ -172,6 +174,7 @@ class ObjectEncoder(Encoder):
             record["children"] = list(internals.children_of(value)) if isinstance(value, nn.Module) else []
         elif base is None and (not is_part or is_library_data or isinstance(value, torch.optim.Optimizer)):
             return omitted(value)
+        # Numbered before its members are encoded, so that a cycle ends in a ``same`` record.
         record["number"] = len(self._numbers)
         self._numbers[id(value)] = record["number"], value
         if base is not None:
@@ -242,6 +245,7 @@ class ObjectDecoder(Decoder):
         # A flag such as ``is_open`` would keep its owner from creating a missing object again.
         kinds = SCALARS if self._rebuilds_caches else {bool}
         flags = {key for key, member in saved.items() if type(member) in kinds and key != "training"}
+        # The flags come last, when it is known whether another member was lost.
         for key in sorted(saved, key=flags.__contains__):
             if not is_complete and key in flags and live.get(key) is not saved[key]:
                 self.lost.append(join(path, key))
@@ -290,6 +294,7 @@ class ObjectDecoder(Decoder):
         if tag_of(saved) == "rng" and self._is_declared:
             live = None  # ``load_state_dict`` may compare it with its own
         value = super().decode(saved, live)
+        # ``decode_instance`` has already chosen between ``live`` and another object for these tags.
         if tag_of(saved) in ("reference", "same", "object", "omitted", "container", "unchanged"):
             return value
         if self._is_declared and isinstance(value, dict):
@@ -339,6 +344,7 @@ class ObjectDecoder(Decoder):
             return function
         if tag == "omitted" and saved["name"] and saved == omitted(live):
             return live
+        # Only ``migration`` writes the tags ``container`` and ``unchanged``.
         if tag == "container":
             return self._container_like(live, saved["plain"])
         if tag == "unchanged" and type(live).__name__ == saved["class"]:
@@ -375,6 +381,7 @@ class ObjectDecoder(Decoder):
         is_free = self._graph.path_of(live) is None and not any(
             live is known for known in self._objects.values()
         )
+        # Only the record of a dataset's transform has ``children``, the names of its submodules.
         if "children" in saved and isinstance(live, nn.Module):
             is_free &= list(internals.children_of(live)) == saved["children"]
         if type(live) is kind and is_free and not isinstance(live, (tuple, frozenset)):

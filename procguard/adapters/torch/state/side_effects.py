@@ -31,6 +31,7 @@ class AttributeBackup:
         self._items = [(value, _items_of(value)) for value in values if isinstance(value, _MUTABLE)]
 
     def restore(self, *, only_scalars: bool = False) -> None:
+        """Undo the changes. With ``only_scalars``, keep the objects and containers that a hook has built."""
         for owner, before in self._members:
             now = objects.members_of(owner)
             for key in now.keys() | before.keys():
@@ -45,6 +46,7 @@ class AttributeBackup:
         for container, items in self._items:
             current = _items_of(container)
             if len(current) != len(items) or any(map(operator.is_not, current, items)):
+                # ``_items_of`` lists a dictionary's keys and values alternately.
                 pairs = zip(items[::2], items[1::2], strict=False)
                 objects.refilled(container, dict(pairs) if isinstance(container, dict) else items)
 

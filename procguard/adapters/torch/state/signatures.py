@@ -97,6 +97,7 @@ class _Signer:
         kind = type(value)
         if kind in SCALARS:
             return kind, value.hex() if kind is float else value  # NaN equals itself, and -0.0 is not 0.0
+        # ``graph`` names the objects that existed when training began, and watches their members separately.
         if (path := self._graph.path_of(value)) is not None:
             return path
         if isinstance(value, objects.CONTAINERS):
@@ -126,6 +127,7 @@ class _Signer:
         if len(value) > (DATA_KEYS_MAX if is_mapping and self._is_data else FLAT_ITEMS_MAX):
             raise TooLarge
         items = [*value, *value.values()] if is_mapping else list(value)
+        # A long list of scalars is its own signature, which saves a call per item.
         if len(items) <= SAMPLED_ITEMS or not {*map(type, items)} <= SCALARS:
             self._visits_left -= len(items)
             limit = DATA_ITEMS_MAX if self._is_data else ITEMS_MAX

@@ -31,6 +31,8 @@ def load_weights(model: nn.Module, live: dict[str, Any], saved: dict[str, Any]) 
         return
     own = {id(tensor) for tensor in (*model.parameters(), *model.buffers())}
     for key, value in live.items():
+        # A *wrapper* is a tensor subclass, such as a quantized weight of torchao. Its inner tensors are
+        # copied directly, because its own ``copy_`` may quantize them again.
         if is_wrapper(value) and id(value) in own:
             _overwrite(value, saved.pop(key))
     # The keys are the model's own, so a strict load could only find fault with the model.

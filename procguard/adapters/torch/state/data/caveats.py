@@ -50,7 +50,11 @@ IRREGULAR = "the code around the DataLoader drops, joins or buffers batches. Do 
 def caveat_of(origin: Origin, layers: Layers) -> str:
     """Return the first reason that applies, or an empty string."""
     journal = origin.journal
+    # ``counts`` has one item per iteration over a ``DataLoader``, and each epoch has one ``iter`` request. So
+    # the loop has requested batches from a script's own wrapper, but no tracked loader has served them.
     is_untracked = layers.is_custom and not journal.counts and journal.requests > len(journal.epochs)
+    # Of a *spent* iteration, only the length is saved. A *gap* is an RNG state that was dropped to save
+    # space. Both matter only to a wrapper that does not pass batches on at a steady rate.
     lacks_history = journal.has_spent_passes or (origin.turns is not None and origin.turns.has_gaps)
     unsaved = [path for tracker in journal.trackers for path in tracker.unsaved_data]
     reasons = {
@@ -60,6 +64,7 @@ def caveat_of(origin: Origin, layers: Layers) -> str:
         WORKER_LIST: any(tracker.has_unsaved_list for tracker in journal.trackers),
         CYCLE: any(isinstance(kept, itertools.cycle) for kept in layers.kept_iterators().hidden),
         TRUNCATED: origin.is_truncated,
+        # One-shot: an iterator that cannot start over, such as a generator, existed at the origin.
         EARLY_ITERATOR: is_untracked and journal.is_one_shot,
         OTHER_THREAD: is_untracked and bool(layers.trackers),
         IRREGULAR: layers.is_custom and not journal.is_regular and lacks_history,

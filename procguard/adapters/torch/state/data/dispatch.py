@@ -6,6 +6,8 @@ After a restart, a *replay* repeats the training loop's fetches. Other loaders a
 Rank 0 loads the batches of all ranks and broadcasts them, so it cannot pass on placeholders. It keeps
 nothing of earlier batches except the first, with which it pads the last. A replay therefore fetches the first
 batch and the latest ones. Each fetch is a collective, so all ranks must reach the same decisions here.
+
+``DataPosition`` uses ``loads_per_batch`` to convert its count of fetches into a position in rank 0's stream.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ def loads_per_batch(loaders: Sequence[Any]) -> int:
     loader = dispatcher_in(loaders)
     if loader is None or loader.skip_batches or not is_seekable(loader):
         return 0
+    # Here the ranks share one loaded batch. Otherwise, rank 0 loads a batch for each rank.
     if loader.split_batches or getattr(loader, "submesh_tp", None):
         return 1
     return int(loader.state.num_processes)

@@ -40,11 +40,13 @@ class FirstBatch:
         self.generators: Sequence[Any] = ()
         self._attributes = attributes
         self._requested: FirstBatchRecord | None = None
+        """The record whose batch has not arrived yet. With its checksums, it becomes ``_loaded``."""
         self._loaded: FirstBatchRecord | None = None
         self._is_of_this_pass = False
 
     def begin_pass(self, *, is_replayed: bool) -> None:
         self._requested = None
+        # A replay continues the saved pass after a restart, so that pass's first batch stays valid.
         self._is_of_this_pass &= is_replayed
 
     def requested_in_process(self, index: Any) -> None:
@@ -74,6 +76,7 @@ class FirstBatch:
         record = self._loaded.copy()
         record["state"] = record["state"] and stored(record["state"])
         with suppress(Exception):
+            # The dataset may have changed since that pass, so also store which rows it selects now.
             if not (is_in_pass and self._is_of_this_pass):
                 record["selection"] = contents.selection_of(self._attributes.graph)
             return record
@@ -85,6 +88,8 @@ class FirstBatch:
         Call when the dataset is as it was when the saved pass got its workers.
         """
         is_same = None
+        # ``base_seed`` is None without workers. A worker's RNG state does not fit the main process, or vice
+        # versa.
         if bool(loader.num_workers) != (saved["base_seed"] is not None):
             return
         with suppress(Exception):
@@ -128,6 +133,7 @@ class FirstBatch:
 
 
 def _load_in_worker(loader: DataLoader[Any], saved: FirstBatchRecord, workers: int) -> list[int]:
+    # Worker 0 loads the first batch. Without a saved state, it starts from the base seed.
     worker = Worker(loader, {} if saved["state"] is None else {0: saved["state"]})
     single = contents.loader_of_one_batch(
         loader,

@@ -80,6 +80,7 @@ class Batches:
         return len(self.owner.loader)
 
     def __bool__(self) -> bool:
+        """Keep a truth test from calling ``__len__``, which the loader may not support."""
         return True
 
     def __getattr__(self, name: str) -> Any:
@@ -104,6 +105,7 @@ class FollowedLoader:
         self.length: int | None = None
         self.trained: list[int] = []
         self.is_stateful = is_stateful(loader)
+        """Whether the loader saves its own position, which replaces the replay."""
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
         self.batch_size = size if type(size) is int else None
         self._generators = generators
@@ -112,6 +114,7 @@ class FollowedLoader:
         self._position = DataPosition(report_progress, follows_others=False, generators=generators)
         self._position.follow([loader])  # so that the changes of the first epoch's hook count as changes
         self._is_custom = not self._position.layers.has_data_loader
+        """Whether the loader contains no ``DataLoader``, so that a replay must load every batch."""
         self._random: dict[int, rng.Sources] = {}
         """The RNG state before some fetches, by their number. ``iter`` has the number -1."""
 
@@ -151,6 +154,7 @@ class FollowedLoader:
         state = batches.state
         assert batches.source is not None
         if is_ahead or not state.fetched:
+            # Keep the states of ``iter`` and the first fetch, at which a loader usually shuffles.
             self._random = {number: sources for number, sources in self._random.items() if number <= 0}
             self._random[state.fetched] = rng.read_sources(self._generators)
         try:
@@ -167,6 +171,7 @@ class FollowedLoader:
     def save(self, *, is_open: bool) -> FollowedRecord | None:
         if (state := self.latest) is None:
             return None
+        # A replay delivers the untrained batches again. A loader's own state is already past them.
         untrained = state.untrained if is_open and not self.is_stateful else 0
         return FollowedRecord(
             number=state.number,
@@ -218,6 +223,7 @@ class FollowedLoader:
         # Since a pass that is over or has begun in an earlier epoch, a hook may have changed the dataset.
         is_current = saved["is_open"] and saved["number"] > 0
         self._position.return_to(position, [self.loader], Source(iterate, self.iterate), compares=is_current)
+        # ``is_exact`` is False after rescaling. Tracked ``loaders`` have compared their data themselves.
         is_comparable = is_current and position["is_exact"] and not position["loaders"]
         if is_comparable and saved["first_checksums"] and self._first_checksums:
             findings.data_compared(saved["first_checksums"] == self._first_checksums)
@@ -244,6 +250,7 @@ class FollowedLoader:
                 latest.append(batch)
                 if self._is_custom and not number:
                     self._first_checksums = _checksums(batch)
+                # For Accelerate's dispatcher, the replay omits fetches after the first. See ``dispatch``.
                 if number == 0:
                     number += omitted
                 number += 1
@@ -268,6 +275,7 @@ def rescaled(saved: FollowedRecord, length: int | None, factor: float, per_step:
     """Return the record for the same share of a pass that has ``factor`` times as many batches."""
     batches = int((saved["position"]["batches"] - saved["untrained"]) * factor)
     if saved["is_open"]:
+        # Leave the pass at least one batch, and resume at the start of a step.
         batches = min(batches, length - 1) if length else batches
         batches -= batches % per_step
     elif saved["is_exhausted"]:

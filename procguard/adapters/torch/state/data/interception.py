@@ -52,11 +52,14 @@ def _patch(kind: Any) -> Callable[[Any], Iterator[Any]]:
 
     Python looks up ``__iter__`` on the class. A new subclass would break ``type`` checks and pickling.
     """
+    # This patches ``DataLoader.__iter__`` too, and ``original`` has to include that patch.
     watch_loaders()
     original: Callable[[Any], Iterator[Any]] = kind.__iter__
 
     def iterate(loader: Any) -> Iterator[Any]:
         handler = _handlers.get(id(loader))
+        # The type differs in a subclass's ``super().__iter__()``. A *listener* is the callback that
+        # ``tracker`` has during a tracked fetch.
         if handler is None or type(loader) is not kind or current_listener():
             return original(loader)
         return handler()

@@ -8,6 +8,9 @@ A *request* is one ``iter`` or ``next`` call of the loop, and a *pass* is one it
 The *wrappers* between the two may read ahead. So the repetition, or *replay*, really loads the last few
 batches of a pass, and yields dummies (*placeholders*) for the rest. If the counts suggest that a wrapper
 filters or caches batches, the replay loads all of them.
+
+``Origin.request`` calls ``pass_begins`` and ``request_ended``. A *tracker* counts the batches of one loader,
+and ``LOOKAHEAD`` is the most batches that a wrapper is assumed to hold.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ class Journal:
         self.entries: list[Entry] = []
         self.is_regular = True
         self._pending = deque[LoaderRecord | int]()
+        """The saved passes that a replay has yet to begin. An integer is the length of a spent pass."""
         self._merges_passes = False
 
     @property
@@ -132,6 +136,8 @@ class Journal:
         if not self._pending:
             return None
         saved = self._pending[0]
+        # A record without ``current_pass`` was saved between passes. Like a merged record, it belongs to a
+        # loader that has not begun a pass in this replay.
         is_for_first_pass = self._merges_passes or (isinstance(saved, dict) and not saved["current_pass"])
         return None if is_repeated and is_for_first_pass else self._pending.popleft()
 
@@ -140,6 +146,7 @@ class Journal:
         self._count(entry)
         if self.counts[entry.index]:
             entry.ended = self._record(entry, self._ahead(entry) if self.is_regular else None)
+            # The record of the loader's latest pass has the current attributes.
             entry.ended["attributes"] = empty_record()
             entry.ended["has_ended"] = True
         else:
@@ -184,10 +191,13 @@ class Journal:
         later = (
             other for other in self.entries if other.tracker is entry.tracker and other.index > entry.index
         )
+        # Until later passes have filled the wrappers' lookahead, they may still hold batches of this pass.
         return sum(self.counts[other.index] for other in later) < LOOKAHEAD
 
     def save(self, trained: int, untrained: int, *, may_skip: bool) -> list[LoaderRecord]:
         """Return the records of the entries, after the loop has received this many batches of its epoch."""
+        # If each loader has had one pass and given one batch per request, the counts show exactly how many
+        # batches the wrappers hold. Otherwise, ``_ahead`` assumes the most.
         is_one_to_one = len(self.epochs) == 1 and all(
             0 <= count - trained <= LOOKAHEAD for count in self.counts
         )

@@ -79,6 +79,7 @@ class Layers:
         tracked = {id(tracker.iterator()): index for index, tracker in self.trackers.items()}
         for index, get in enumerate(self._layers):
             for key, member in objects.members_of(get()).items():
+                # A ``DataLoader`` keeps this iterator for its persistent workers, and resets it in each pass.
                 if key == loaders.WORKERS_KEY and isinstance(get(), DataLoader):
                     continue
                 if member is not None and id(member) in tracked:
@@ -93,6 +94,7 @@ class Layers:
         self.wrappers.find_changes()
         before = self.wrappers.changed_part(start)
         now = self.wrappers.capture(lambda node, value, has_changed: has_changed, declared=False)
+        # An attribute that was created since ``start`` must be absent when a resume repeats the epoch.
         for path, members in now["members"].items():
             for key in sorted(members.keys() - start["members"].get(path, {}).keys()):
                 before["members"].setdefault(path, {})[key] = REMOVED

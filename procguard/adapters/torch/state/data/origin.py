@@ -2,6 +2,10 @@
 
 That instant is the *origin*, usually the start of the current epoch. To *replay* is to repeat the loop's
 *requests* (its ``iter`` and ``next`` calls) since then. A *pass* is one iteration over a ``DataLoader``.
+
+``Layers`` has the loaders and the *wrappers* around them, and a *tracker* follows one ``DataLoader``. An
+origin is *one-shot* if an iterator that cannot start over, such as a generator, already existed at that
+instant.
 """
 
 from __future__ import annotations
@@ -80,10 +84,12 @@ class Origin:
     def pass_begins(self, tracker: LoaderTracker) -> None:
         tracker.first_batch.generators = self.context.generators
         tracker.report_progress = self.context.report_progress
+        # A replay yields dummies for trained batches. A generator that raises on one cannot be tried again.
         tracker.needs_real_placeholder = self.journal.is_one_shot
         self.journal.pass_begins(tracker)
 
     def save(self, idle: dict[int, LoaderRecord]) -> JournalRecord:
+        """Return the record. ``idle`` has the loaders without a pass since the origin, by layer index."""
         journal = self.journal
         return JournalRecord(
             epochs=np.array(journal.epochs, dtype=np.int64),

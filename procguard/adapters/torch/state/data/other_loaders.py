@@ -54,7 +54,9 @@ class OtherLoaders:
         self._pending: dict[str, list[LoaderRecord | None]] = {}
         """What a snapshot holds of the loaders that have had no pass since the resume."""
         self._reused: set[str] = set()
+        """The descriptions under which one loader has had several passes."""
         self._first_generators: dict[LoaderTracker, int] = {}
+        """A checksum of each loader's own RNGs before its first pass."""
         self.has_unsaved_position = False
         watch_loaders()
         for iterator in list(_batches_read):
@@ -111,6 +113,8 @@ class OtherLoaders:
             if name in self._reused or len(trackers) + len(pending) <= 1:
                 records[name] = [*map(self._record_of, trackers), *pending]
             else:  # the script creates a loader for each pass
+                # Each new loader has new workers, so nothing is restored. Two entries select this branch
+                # after a resume too.
                 records[name] = [None, None]
         return OtherLoadersRecord(loaders=records, reused=sorted(self._reused))
 
@@ -137,6 +141,8 @@ def watch_loaders() -> None:
         _batches_read.update(dict.fromkeys(loaders.existing_iterators()))
 
     def begin_pass(loader: DataLoader[Any]) -> Any:
+        # A *listener* is the callback under which ``tracker`` follows new passes. If there is one, the pass
+        # belongs to the training loop. Otherwise, an empty listener turns the tracking on.
         if current_listener() or not (loader.persistent_workers and loader.num_workers):
             return original(loader)
         if OtherLoaders.current is not None:

@@ -6,6 +6,10 @@ restart, it restores the state at the origin and *replays* the requests, mostly 
 
 The origin normally moves to the start of each epoch. It stays behind while the loaders keep an iterator with
 a hidden position, such as a generator, which only a replay from its start can restore.
+
+A front end calls ``follow`` and ``begin_epoch`` before each epoch, and ``save`` or ``return_to`` between
+requests. The *layers* are the loaders and their wrappers, and are *custom* if one is not a known framework's.
+A *tracker* follows one ``DataLoader``, and the origin's *journal* lists the requests and passes.
 """
 
 from __future__ import annotations
@@ -102,13 +106,17 @@ class DataPosition:
 
     def begin_epoch(self) -> None:
         """Move the origin to this instant, unless a hidden iterator has to be replayed from the old one."""
+        # A *slot* is an attribute that keeps a ``DataLoader``'s iterator, whose position can be saved.
         slots, hidden = self.layers.kept_iterators()
         journal = self._origin.journal
+        # Without a tracked pass, a replay has to load every batch again, so its length is limited.
         is_too_long = not journal.counts and journal.requests > REREAD_MAX
         if not hidden:
             self._move_to(self._new_origin(slots))
             self._origin.carry_over([self.layers.trackers[slot["loader"]] for slot in slots])
         elif self._has_new_layers or is_too_long or self._origin.is_truncated:
+            # The old origin is of no use. *One-shot* means that a replay cannot restart the hidden iterator,
+            # and *truncated* that the iterator was read before this origin, so a resume is not exact.
             self._move_to(self._new_origin([], is_one_shot=True))
             self._origin.is_truncated = self._has_used_iterator or not self._has_new_layers
             self._origin.carry_over(
@@ -171,6 +179,7 @@ class DataPosition:
         origin = self._origin
         records, omitted = self._save_passes(batches - untrained, untrained, loaders)
         idle = self._idle_trackers()
+        # No pass has begun since the origin, so save what the previous passes carry into the next ones.
         if not records:
             records = [
                 self._save_idle(tracker) for tracker in self._before_origin if tracker not in idle.values()
@@ -225,6 +234,7 @@ class DataPosition:
         """Return the records of the passes, and how many fetches a replay omits."""
         journal = self._origin.journal
         loads = dispatch.loads_per_batch(loaders)
+        # Accelerate's dispatcher needs only two of the trained fetches again: the first and the latest.
         if loads and trained >= 2 and untrained < LOOKAHEAD:
             records = [tracker.save_dispatched((trained - 1) * loads, loads) for tracker in journal.trackers]
             return records, trained - 2
@@ -297,6 +307,7 @@ def for_other_ranks(saved: PositionRecord, batches: int) -> PositionRecord:
     latest = [] if is_one_shot else [record for record in saved["loaders"] if not record.get("has_ended")]
     for current in filter(None, (record["current_pass"] for record in latest)):
         own = new_pass(current["start"])
+        # Draw 0, the first call of the sampler, decides the shuffle. Later draws fit only the old division.
         own["draws"] = {number: draw for number, draw in current["draws"].items() if not number}
         own["skipped"] = own["placeholders"] = (
             batches if current["placeholders"] and not current.get("stream") else 0

@@ -85,6 +85,7 @@ class Replay:
             for tracker, record in self.resumed_passes()
             if saved["is_exact"] and _has_gone_astray(tracker, record)
         ]
+        # If rank 0 broadcasts the batches, each fetch is a collective, so all ranks retry or none does.
         if not dispatch.agreed(loaders, bool(differing)):
             return iterator
         for tracker in differing:
@@ -125,10 +126,12 @@ class Replay:
         origin.is_truncated = record["is_truncated"]
         origin.journal.expect(_expected_passes(saved), merges_passes="journal" not in saved)
         with listening(origin.pass_begins):
+            # These attributes held the iterator of a pass that was under way at the origin.
             for slot in origin.slots:
                 self._layers.fill(slot)
             if record["is_one_shot"]:
                 self._reopen_passes(restarted, len(restarted.counts) if done else restarted.carried)
+        # The number of requests in each epoch. ``omitted`` counts those that ``dispatch`` lets a replay skip.
         epochs = list(map(int, record["epochs"]))
         # The loop may also have requested a batch after the last one. An older record has only the batches.
         epochs[-1] = max(epochs[-1], 1 + saved["batches"]) - saved.get("omitted", 0)
@@ -147,6 +150,7 @@ class Replay:
         """Return how many requests the restarted script has already repeated, as when it looks at a batch."""
         if self._source.begun is not None:
             return restarted.requests
+        # An epoch with one request has only called ``iter``, which has consumed nothing.
         return sum(requests for requests in restarted.epochs if requests > 1)
 
     def _reopen_passes(self, restarted: Journal, passes: int) -> None:
@@ -201,6 +205,7 @@ def _expected_passes(saved: PositionRecord) -> list[LoaderRecord | int]:
     passes: list[LoaderRecord | int] = list(map(int, saved["journal"]["counts"]))
     for index, record in zip(entries, saved["loaders"], strict=False):
         passes[index] = record
+    # Any further records were saved between two passes, and apply to their loader's next pass.
     return [*passes, *saved["loaders"][len(entries) :]]
 
 

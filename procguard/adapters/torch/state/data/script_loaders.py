@@ -5,6 +5,10 @@ a *pass*. Each ``next`` is a *request*, and arrives at ``_request``.
 
 Of the open passes, the one that was read first in this epoch is the *leader*. A request for its next batch is
 the top of the loop's body, which is the only place that a restarted script can return to.
+
+``EpochLoop`` calls ``begin_epoch``, ``updated`` and ``end_epoch``. After a restart, it sets ``saved``, and
+the script runs until it requests a batch of the interrupted pass. A pass's ``number`` counts from 1 in each
+epoch, and is 0 if the pass began earlier. Its ``untrained`` batches belong to a step that has not ended.
 """
 
 from __future__ import annotations
@@ -94,7 +98,9 @@ class ScriptLoaders:
         self._serial = 0
         self._batches_per_step = 1
         self._was_left = False
+        """Whether the script has left a training pass early. That pass is still saved as open."""
         self._is_cycled: bool | None = None
+        """Whether ``itertools.cycle`` reads a loader. None until a snapshot has checked that."""
 
     def add(self, loader: Any) -> None:
         """Follow a loader. If it is added during an epoch, it is dropped at the end of that epoch."""
@@ -201,6 +207,8 @@ class ScriptLoaders:
             state.is_evaluation = not is_called_by_generator(2)
         self._loop.pass_continues(may_evaluate=state.is_evaluation)
         batches = Batches(owner, state, self._request, self._dropped)
+        # While a resume is pending, the pass begins only at its first request, which may return to the saved
+        # batch instead.
         owner.latest = state
         if self.saved is None:
             owner.begin(batches)
@@ -250,6 +258,8 @@ class ScriptLoaders:
         owner = batches.owner
         state = batches.state
         self._mark_as_trained()
+        # No batch follows in these cases. A stateful loader is judged by its length, because fetching ahead
+        # would move the position that it saves.
         if self._is_partner_at_end(state) or (owner.is_stateful and state.fetched == owner.length):
             return
         # The first batch is fetched early for another reason: a resume then has contents to compare.
@@ -307,6 +317,7 @@ class ScriptLoaders:
 
     @property
     def first_batch(self) -> int:
+        """The loop's index for the first batch of a resumed pass, and 0 in any other pass."""
         if self.saved is None:
             return self._resumed.first_batch if self._resumed and self._resumed.state.is_open else 0
         leader = self.saved["leader"]

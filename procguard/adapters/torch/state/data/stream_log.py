@@ -4,6 +4,9 @@ A *stream* is an ``IterableDataset``, of which each reader has its own copy. For
 log counts each reader's batches, and keeps its latest *bookmark*: a state from which it can continue. A
 snapshot may need the position of a few batches ago, so the latest batches wait in ``_recent`` before they are
 added to the ``_settled`` record.
+
+The record's ``head`` lists the readers of the pass's first batches. A resume loads those again for
+Accelerate's dispatcher, which pads its last batch with the first.
 """
 
 from __future__ import annotations
@@ -70,6 +73,7 @@ class StreamLog:
         }
         replies: dict[int, SeekReply] = {}
         progress = ReplayProgress(sum(saved["batches"]), report)
+        # A reader replies at intervals before it is done, so that a long seek is not taken for a hang.
         while requests:
             replies |= ask(requests)
             requests = {

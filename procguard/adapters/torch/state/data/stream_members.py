@@ -71,6 +71,9 @@ def remove_traces_of_load(graph: ObjectGraph, before: Description, original: Des
     """Give the members that have changed since ``before`` the values that they had without a resume.
 
     Many streams, including Hugging Face's, keep the loaded position, and would begin each later pass there.
+
+    ``before`` describes the stream just before ``load_state_dict``. ``original`` describes it in the saved
+    job, after the same batch as now.
     """
     for path, members in describe(graph).items():
         owner = graph.object_at(path)

@@ -111,6 +111,7 @@ class StreamReader:
     def fetch(self, index: Any) -> Any:
         """Load the next batch, and begin or extend a bookmark if one is due."""
         self.new_bookmark = None
+        # ``_due_at`` is infinite if the stream has no working ``state_dict``.
         is_due = self._batches and not self._batches % INTERVAL_BATCHES and time.monotonic() >= self._due_at
         if self._unfinished is None and is_due:
             self._measured(self._begin_bookmark)
@@ -118,6 +119,7 @@ class StreamReader:
             self._unfinished["later_rng"].append(rng.generator_state())
         batch = self._next(index)
         if self._unfinished is not None:
+            # ``index`` has one item per sample, or is None if the loader does not batch.
             self._measured(lambda: self._extend_bookmark(batch, len(index or [None])))
         return batch
 
@@ -169,6 +171,8 @@ class StreamReader:
             bookmark["members"] = stream_members.describe(self._attributes.graph)
         bookmark["checksums"].append(checksums)
         if len(bookmark["checksums"]) >= max(CHECKED_BATCHES_MIN, ceil(CHECKED_SAMPLES / batch_size)):
+            # A constant, such as the starting position, rightly differs in an iteration that begins at the
+            # bookmark.
             bookmark["variables"] = sorted(self._variables().difference(self._constants or ()))
             self.new_bookmark = bookmark
             self._unfinished = None
@@ -237,6 +241,8 @@ class StreamReader:
             if checksums_of(self._next(index)) != expected:
                 return "leads to other samples"
             if not number:
+                # A generator reads the loaded position only at its first batch. Clear the position now, or
+                # later epochs would begin there too.
                 stream_members.remove_traces_of_load(graph, before, bookmark["members"])
         missing = set(bookmark["variables"]) - self._variables()
         return f"does not restore {min(missing).rpartition('=')[0]}" if missing else ""

@@ -7,6 +7,9 @@ calls ``draw`` and, once the batch is loaded, ``record``.
 Workers and wrappers draw ahead of the training loop. A resume therefore repeats the last draws, each from the
 RNG state with which it began. Earlier draws load nothing, and yield dummies (*placeholders*). This
 repetition is the *replay*. A *stream* (an ``IterableDataset``) has no indices, so it *seeks* instead.
+
+A loader is tracked if it begins a pass inside ``listening``. The *listener* is a callback, unrelated to the
+listener process. In a replay, it sets the tracker's ``resume`` before the pass begins.
 """
 
 from __future__ import annotations
@@ -91,6 +94,7 @@ class LoaderTracker:
         self.has_overlapping_passes = self.has_unsaved_list = False
         self.unsaved_data: list[str] = []
         self._first_tensor: Callable[[], Any] = lambda: None
+        """A weak reference into the pass's first batch. If it stays alive, a wrapper may cache batches."""
         self.samplers = {
             path: node.get for path, node in self.attributes.graph.nodes.items() if not node.is_data
         }
@@ -98,6 +102,7 @@ class LoaderTracker:
         self._has_custom_sampler = not libraries <= {"torch", "accelerate"}
         self._turns: Turns | None = None
         """The RNG states and numbers that a custom sampler has used in single draws."""
+        # Where a replay without placeholders begins. None stands for the start of the pass.
         self._reload: ReloadRecord | None = None
         self.resume: LoaderRecord | None = None
         self.loads_iterated = False
@@ -112,9 +117,12 @@ class LoaderTracker:
         self._is_read_ahead = not (loader.num_workers or self.is_stream)
         """Whether a wrapper may load samples in this process before the training loop wants them."""
         self._was_ahead = False
+        # In this pass: the batches loaded or skipped, the draws made, and the placeholders still to yield.
         self._yielded = self._drawn = self._placeholders = 0
         self._replayed: PassRecord | None = None
+        """The saved pass that the current pass repeats. ``begin_pass`` moves it here from ``resume``."""
         self._draws: dict[int, RandomState] = {}
+        """The state before the latest draws, and before draw 0, at which most samplers shuffle."""
         self.is_seekable = loaders.is_seekable(loader)
         self._readers = loader.num_workers or 1
         self.must_seek = self.has_used_bookmark = False
@@ -194,6 +202,8 @@ class LoaderTracker:
             self._restore(current["start"])
         elif resume is not None:
             self.attributes.apply(resume["attributes"])
+        # Persistent workers must get the dataset as it was when the earlier workers started. ``begin_pass``
+        # then returns this process's copy to the start of the pass.
         if resume is not None and workers.is_persistent:
             start = self._whole_state()
             if saved is not None and saved["dataset"] is not None:
@@ -368,6 +378,7 @@ class LoaderTracker:
         """
         if ahead:
             self._was_ahead = True
+        # If no wrapper has read ahead so far, later draws need not copy the dataset's larger attributes.
         self._is_read_ahead &= self._was_ahead or not received
         if ahead is None:
             return without_placeholders(self._save_pass(0, 0, loads_all=True, may_reload=True))
@@ -406,6 +417,7 @@ class LoaderTracker:
             current["reload"] = self._reload or self._reload_record(0)
         loads_all |= self.is_stream  # if its bookmarks fail
         workers = self._workers_record(0 if loads_all else skipped)
+        # Unknown starting states no longer matter once each worker has sent its state with a skipped batch.
         workers["are_lost"] = self._workers.are_lost and (loads_all or skipped < len(workers["states"]))
         return LoaderRecord(
             attributes=attributes,
@@ -510,6 +522,7 @@ def sample_checksum(leaves: Iterable[Any]) -> int:
 Listener = Callable[[LoaderTracker], None]
 _trackers = weakref.WeakKeyDictionary[Any, LoaderTracker]()
 _listeners: dict[tuple[int, int], Listener | None] = {}
+"""By process and thread ID, so that a forked worker inherits none. None while samples are loaded."""
 
 
 def tracker_of(loader: DataLoader[Any]) -> LoaderTracker:

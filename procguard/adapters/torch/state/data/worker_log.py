@@ -22,13 +22,16 @@ class WorkerLog:
     def __init__(self, *, is_persistent: bool) -> None:
         self.is_persistent = is_persistent
         self.is_idle = True
+        """Whether every batch that the workers were asked for has arrived, so that their states are known."""
         self.are_lost = False
         """Whether the workers' states at the start of this pass are unknown."""
         self.base_seed = 0
         self.dataset: AttributesRecord | None = None
+        """The dataset as it was when persistent workers got their copies."""
         self._first: dict[int, RandomState] = {}
         """The state of each worker before the first batch that this pass has loaded."""
         self._recent: dict[int, deque[tuple[int, RandomState]]] = {}
+        """For each worker, the numbers of its latest batches, each with the worker's state after it."""
 
     def begin_pass(self, saved: WorkersRecord | None, yielded: int, *, shares_stream: bool) -> None:
         """Start from the ``saved`` states, or from where ``yielded`` batches have left persistent workers."""

@@ -49,7 +49,11 @@ def is_cheap(node: Node, value: Any, has_changed: bool) -> bool:
 
 
 class Worker:
-    """Wraps a loader's ``worker_init_fn`` and ``collate_fn``."""
+    """Wraps a loader's ``worker_init_fn`` and ``collate_fn``.
+
+    ``states`` has each worker's saved state, and ``seeks`` is set if the first pass resumes a stream. A
+    *seekable* loader reads a stream in an order that a resume can repeat.
+    """
 
     def __init__(
         self, loader: DataLoader[Any], states: dict[int, RandomState], *, seeks: bool = False
@@ -67,6 +71,7 @@ class Worker:
         self._attributes = loader_attributes(getattr(get_worker_info(), "dataset", None), self._collate)
         self._worker = worker
         self._rng = rng.FrequentReader()
+        # ``StreamReader`` takes care of a stream's own state.
         self._changes = None if self._is_stream else WorkerChanges(self._attributes)
         if state := self._states.get(worker):
             self._attributes.apply(
@@ -78,6 +83,7 @@ class Worker:
 
     def collate(self, samples: Any) -> Any:
         batch = self._collate(samples)
+        # For a seekable stream, ``fetch`` adds the state, together with the stream's own saved position.
         return batch if self._is_seekable else (batch, self._state())
 
     def _begin_stream(self, dataset: Any, open_fetcher: loaders.OpenFetcher) -> Worker:

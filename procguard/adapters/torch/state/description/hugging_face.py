@@ -47,6 +47,7 @@ def describe_peft(model: LiveModel) -> PeftModel | None:
     )
     if found is None:
         return None
+    # An *injected* adapter was added to the model itself, without a ``PeftModel`` around it.
     is_injected = not _is_peft_model(found.module)
     base = found.module if is_injected else found.module.get_base_model()
     adapters = {name: _adapter_config(config, base) for name, config in found.module.peft_config.items()}
@@ -56,6 +57,7 @@ def describe_peft(model: LiveModel) -> PeftModel | None:
     resized = tuple(
         layer.prefix.removeprefix(found.prefix) for layer in model.modules(embeddings.__contains__)
     )
+    # These may differ from the base model's files, so an export has to store them with the adapter.
     base_weights = [
         name
         for name, weight in model.weights_under(found.prefix).items()

@@ -31,6 +31,7 @@ class Hyperparameters:
             lambda module: id(module) in inner and is_instance(module, *internals.COMPILED_MODULE)
         )
         self._compiled = [wrapper.prefix.removeprefix(found.prefix) for wrapper in compiled]
+        """The compiled submodules, whose keys have a prefix that ProcGuard's checkpoints omit."""
 
     @classmethod
     def of(cls, model: LiveModel) -> Hyperparameters | None:
@@ -70,6 +71,7 @@ class Hyperparameters:
 
 
 def _merges_masks(module: Any) -> bool:
+    """Return whether ``ModelPruning`` would multiply the masks into the weights of a checkpoint."""
     callbacks = getattr(vars(module).get("_trainer"), "callbacks", ())
     return any(vars(callback).get("_make_pruning_permanent") for callback in callbacks)
 
@@ -102,6 +104,7 @@ class _Trial(pickle.Pickler):
         owner = value if isinstance(value, (type, FunctionType)) else type(value)
         if str(owner.__module__).startswith(("procguard.", "torch.distributed.", "deepspeed.")):
             raise pickle.PicklingError
+        # Any ID but None keeps pickle from writing the storage, whose size was counted with its tensor.
         return 0 if torch.is_storage(value) else None
 
     def _count(self, size: int) -> None:

@@ -1,4 +1,8 @@
-"""Lists a model's modules and weights under the keys of a checkpoint, however an engine has sharded them."""
+"""Lists a model's modules and weights under the keys of a checkpoint, however an engine has sharded them.
+
+FSDP1 and DeepSpeed's ZeRO 3 (the *engines*) keep only a flat shard on each rank. To rebuild a weight, an
+export joins the shards of ``source`` over ``group``, and takes ``shape`` from the element ``start`` on.
+"""
 
 from __future__ import annotations
 
@@ -117,6 +121,7 @@ def _own_weights(module: nn.Module, sources: dict[int, str]) -> Iterator[tuple[s
         if tensor is None or is_lazy(tensor) or internals.is_fsdp1_flattened(tensor):
             continue
         if name not in internals.non_persistent_buffers(module):
+            # ZeRO 3 empties a parameter, and keeps its true shape and its group in these attributes.
             shape = list(getattr(tensor, "ds_shape", tensor.shape))
             group = getattr(tensor, "ds_process_group", None)
             yield name, Weight(sources[id(tensor)], 0, shape, group, tensor.requires_grad)

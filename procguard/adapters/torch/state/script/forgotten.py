@@ -214,6 +214,7 @@ def _address(tensor: torch.Tensor) -> int:
 
 def _held_by(given: Iterable[Any]) -> set[int]:
     """Return the IDs of all objects that ``given`` may save, and the addresses of their tensors."""
+    # The global generators are always saved. Python's and NumPy's are reached through their bound methods.
     pending: list[Any] = [*given, torch.default_generator, *torch.cuda.default_generators, random.random]
     pending.append(getattr(np.random.rand, "__self__", None))
     held: set[int] = set()

@@ -71,6 +71,7 @@ class ScriptNumbers:
     def take_message(self) -> str:
         """Call after ``step_ended``. Returns a line once per resume, if any number has started over."""
         restarted = []
+        # ``initial`` has the values at the start of the earlier process's first and latest training.
         for label, (*initial, saved) in self._saved.items():
             current = (self._initial or {}).get(label)
             if current in initial and current != saved:

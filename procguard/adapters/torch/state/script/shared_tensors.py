@@ -2,6 +2,9 @@
 
 An average of the weights may cache such tensors. Restored as copies, they would stop following training. A
 tensor that training only changes in place is also restored in place, since the script may hold it or a view.
+
+``Variables.save`` stores the results of ``find_ties`` and ``unreplaced``. Its ``load`` passes them to
+``restore_ties`` and ``restore``.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ class FirstTensors:
 
 def _can_overwrite(live: torch.Tensor, saved: torch.Tensor) -> bool:
     is_alike = (live.shape, live.dtype, live.device) == (saved.shape, saved.dtype, saved.device)
+    # PyTorch rejects writes to an expanded tensor (stride 0) and to an inference tensor.
     return is_alike and 0 not in live.stride() and not live.is_inference()
 
 

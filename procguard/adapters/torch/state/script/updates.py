@@ -26,6 +26,7 @@ class Updates:
         self.optimizers = optimizers
         self._on_update = on_update
         self._indices = WeakKeyDictionary[Any, list[int]]()
+        """For each optimizer that has stepped, the indices of the ``optimizers`` that share its weights."""
         self._stepped: set[int] = set()
         self._is_between_epochs = False
         self._compiled: list[Any] = []
@@ -79,6 +80,7 @@ class Updates:
         return GradientsRecord(by_optimizer=gradients)
 
     def layout(self) -> GradientsRecord:
+        """Show a resume how the gradients are sharded: like their parameters."""
         tensors = (
             [parameter.detach() for parameter in parameters_of(optimizer)] for optimizer in self.optimizers
         )

@@ -19,8 +19,11 @@ from procguard.system.logs import once_per_console
 
 _MUTABLE = (dict, list, set, deque)
 _NAMES_KEY = "__procguard_initial_names__"
+"""The keys that the script began with. They tell a key that an edit added from one that training deleted."""
 _TIES_KEY = "__procguard_ties__"
+"""The tensors that share the memory of a weight, and must do so again after a resume."""
 _UNREPLACED_KEY = "__procguard_unreplaced__"
+"""The tensors that training has at most changed in place. They are restored in place too."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
@@ -105,6 +108,7 @@ class Variables:
         if isinstance(live, dict) and isinstance(saved, dict):
             added_by_edit = set(self._initial_names) - set(record[_NAMES_KEY])
             saved |= {key: live[key] for key in live if key in added_by_edit and key not in saved}
+        # A value that could not be decoded is missing from ``saved``, which must not look like a deletion.
         if _merged(live, saved, keeps_missing=bool(decoder.lost)) is not live:
             decoder.lost.append(self._name)
         if ties := record.get(_TIES_KEY):

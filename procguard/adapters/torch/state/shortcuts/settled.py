@@ -57,6 +57,7 @@ class _Block:
         self._modules: list[nn.Module] = []
         self._attributes: list[dict[str, Any]] = []
         self._uncovered: list[Node] = []
+        """The modules whose changes an identity test could miss. They are always compared in full."""
         self._pause = self._next_pause = 0
 
     def unsettled(self) -> list[Node]:
@@ -91,6 +92,7 @@ class _Block:
         """Return the containers whose items decide all of a module's members, if there are such."""
         children = internals.children_of(module)
         unsaved = internals.non_persistent_names_of(module)
+        # A tensor can change in place. ``unsaved`` names the buffers that the state dict omits.
         has_tensors = unsaved or any(isinstance(member, torch.Tensor) for member in vars(module).values())
         if has_tensors or not isinstance(children, dict):
             return []
