@@ -75,12 +75,18 @@ class Attendance:
         self.has_skipped = False
         self._pid = os.getpid()
         self._votes = 0
+        """The votes that this rank has cast or discarded.
+
+        A call names its vote by this count.
+        """
         self._ended_steps = 0
         self._skips_until = -1
         """Steps up to this one are skipped without a vote, because the peers have already passed them."""
         self._has_begun_pass = False
+        """Whether this rank is in a pass that may be an evaluation, during which it still answers calls."""
         self._left_at_step = 0
         self._uneven_epoch: int | None = None
+        """The epoch that all ranks have left at different steps, until they end a step together."""
         self._absence: _Absence | None = None
         self._thread: threading.Thread | None = None
         self._lock = threading.Lock()
@@ -105,6 +111,7 @@ class Attendance:
                 self._meet_and_end_step(step)
             else:
                 session.end_step(step, copies_in_background=True)
+        # The session's count stays the same if a rank has discarded the vote.
         self.has_skipped = session.step == before
         if not self.has_skipped:
             self._ended_steps += 1
@@ -133,6 +140,7 @@ class Attendance:
 
         if self.has_skipped:
             send()
+        # The group calls ``check`` at intervals while it waits for a collective.
         with replaced(vars(self._ranks), {"check": send}):
             yield
 
@@ -186,6 +194,7 @@ class Attendance:
         assert store is not None
         with suppress(RuntimeError):
             absent, at_this_step = (store.add(key, 0) for key in absence.counters)
+            # True if all ranks are absent, and some have left at another step than this rank.
             proposal = str(at_this_step < absent == self._ranks.size)
             decision = store.compare_set(f"different/{absence.epoch}/{self._votes}", "", proposal)
             for key in absence.counters:

@@ -132,6 +132,7 @@ class Checkpointer:
                 stop_signals=stop_signals,
                 timeout=timeout,
             )
+            # With a loop, the resume finishes only when the script has returned to its saved batch.
             if loop is None:
                 self._session.finish_resume()
             else:
@@ -287,6 +288,8 @@ def _further_state(
         lambda: roots, rebuilds_caches=True, is_restored=restore_attributes, after_load=entries.after_load
     )
     parts = loop.parts if loop else {}
+    # This part names the None entries of ``state`` that training has filled. The next two keep a resume from
+    # undoing edits of a module's dictionaries, and from restoring a flag whose hook is missing.
     parts["unused_entries"] = UnusedEntries(state)
     if restore_attributes:
         parts |= {"unchanged_entries": entries, "guarded_hooks": GuardedHooks(given.root)}

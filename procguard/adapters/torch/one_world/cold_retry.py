@@ -31,6 +31,8 @@ def exit_if_warm_start_differs(
     step_differs |= any(
         name in comparison.uncertain for comparison in by_rank for name in (GRADIENTS, UPDATE, WEIGHTS)
     )
+    # A warm worker that has yet to be checked has a *trial* in this list. Its ``difference`` describes how
+    # the worker deviates from a cold one, and ``fail`` reports that to the launcher.
     pending = getattr(sys.modules.get(TRIAL_MODULE), "pending", None)
     trial = pending.pop() if pending else None
     own = ""

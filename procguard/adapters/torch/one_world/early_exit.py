@@ -33,6 +33,7 @@ def record_end_at_exit(storage: Storage, step: int) -> None:
     owner = this_process()
 
     def record() -> None:
+        # A forked child inherits this exit handler.
         if this_process() == owner and script_exit.ending() is not Ending.FAILURE:
             with suppress(OSError):
                 if storage.names():  # a script may delete its checkpoint directory
@@ -50,6 +51,7 @@ def was_interrupted(left_by: Process, storage: Storage, step: int) -> bool:
     if not (launch and own_launch):
         return False
     if launch == own_launch:
+        # Another process in the same launch is a restart. The same process has begun another loop on purpose.
         return pid != own_pid
     try:
         return storage.read(ENDED_FILE, BYTES_MAX) != str(step).encode()

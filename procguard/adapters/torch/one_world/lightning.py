@@ -6,6 +6,10 @@ the next step's first batch is fetched.
 
 A resume has three stages: ``_begin_training`` loads the state, ``_begin_epoch`` recreates the loaders and
 repeats the epoch's hooks, and ``_begin_batches`` returns the loaders to the saved batch.
+
+``DataPosition`` has to see each ``iter`` and ``next`` of the loaders inside ``fetching``, so that a resume
+can repeat them. Lightning's fetcher starts and stops its profiler around each ``next``, which is why those
+two methods are wrapped.
 """
 
 from __future__ import annotations
@@ -187,6 +191,7 @@ class _Loop:
 
     def _before_first_iter(self, rest_of_setup: ExitStack, original: Method) -> None:
         layers = self._position.layers
+        # A *hidden* iterator, such as a generator, has a position that cannot be read or reset.
         self._keeps_iterator = layers.belong_to(self._loaders) and bool(layers.kept_iterators().hidden)
         self._position.follow(self._loaders)
         original()
@@ -212,6 +217,7 @@ class _Loop:
         trainer = self._trainer
         require_hooks(trainer, FETCHER_HOOKS)
         wrap(self._patches, self._epoch_loop.val_loop, "setup_data", self._setup_validation_data)
+        # The Trainer's loops, connectors and loggers belong to the process, or are saved in another way.
         excluded = [*vars(trainer).values(), trainer.strategy, trainer.strategy.model, *trainer.loggers]
         # LightningCLI's callback holds its parser, which has no training state.
         members = [member for callback in trainer.callbacks for member in vars(callback).values()]
@@ -277,6 +283,7 @@ class _Loop:
     def save(self) -> LoopRecord:
         trainer = self._trainer
         fetcher = self._fit._data_fetcher
+        # ``fetcher.batches`` holds prefetched batches, which training has not received.
         batches = fetcher.fetched - len(getattr(fetcher, "batches", ())) - self._skipped
         sums, log_calls = self._sums.save()
         return {
@@ -388,6 +395,7 @@ class _Loop:
         fetcher.fetched = len(getattr(fetcher, "batches", ()))
         source = Source(iterate, iterate, begun=fetches() if fetcher.fetched else None)
         self._position.return_to(position, self._loaders, source)
+        # The repeated fetches have been counted. A stateful loader loads its position, and repeats none.
         fetcher.fetched += self._skipped + (0 if position["stateful"] is None else position["batches"])
 
     def _advance(self, original: Method, fetcher: Any) -> None:
@@ -426,6 +434,7 @@ class _Loop:
             self._session.update_began(self._trainer.global_step + 1)
 
     def _end_step(self) -> None:
+        # A step can end only if a batch has run since the last one.
         if (total := self._epoch_loop.batch_progress.total.ready) != self._total_batches:
             self._total_batches = total
             self._session.step_ended(self._trainer.global_step)

@@ -56,5 +56,6 @@ class ModelDirectories:
 
 
 def _remove_if_own(callback: Any, original: Callable[..., Any], trainer: Any, filepath: str) -> None:
+    """Delete only inside ``dirpath``. A copied job's list of best models still names the original's files."""
     if str(filepath).startswith(f"{str(callback.dirpath).rstrip('/')}/"):
         original(trainer, filepath)

@@ -35,6 +35,7 @@ def arguments_for_all_ranks(arguments: Mapping[str, Any], *, is_fitting: bool) -
     is_single = kind == "SingleDeviceStrategy"
     if ranks == 1 or ranks % local_ranks or dist.is_initialized():  # the script has arranged its ranks itself
         return {}
+    # Any other choice of devices or strategy is deliberate, and is left to the script.
     if devices not in ("auto", "-1", "1", str(local_ranks)) or not (is_ddp or is_single or kind == "auto"):
         return {}
     if not (is_fitting or is_ddp) and (devices == "1" or is_single):

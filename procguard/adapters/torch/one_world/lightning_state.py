@@ -157,6 +157,7 @@ class EpochSums:
         self._calls = {}
         for key, sums in missing.items():
             arguments = dict(calls[key])
+            # Logging a dummy value makes Lightning create the metric, whose sums are then replaced.
             with replaced(vars(module), {"_current_fx_name": arguments.pop("hook")}):
                 package_of(self._trainer).LightningModule.log(module, value=0.0, batch_size=1, **arguments)
             vars(self._results[key]).update(sums)

@@ -2,6 +2,9 @@
 
 A script may call a trainer several times, and each such *training* has a numbered directory. Rank 0 looks up
 the training's *identity* (its settings) in the catalog of stored trainings, and shares the result.
+
+``training.previous`` is the number of this process's preceding training, or 0. ``earlier_steps`` counts the
+steps of all earlier trainings, because the launcher needs a step that only rises.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ class Placement:
     ) -> None:
         self._training = training
         self._is_first_rank = ranks.rank == 0
+        # A *trial* is one run of a hyperparameter search.
         trial = training.parts.get("trial")
         is_same_model = training.catalog.note_model(model)
         self._identity = settings.identity(trial.digest() if trial else None, is_model_new=not is_same_model)
@@ -61,6 +65,7 @@ class Placement:
             return
         training.follows_error = False  # a later retry repeats this training, not the previous one
         training.earlier_steps = max(training.earlier_steps, place.earlier_steps)
+        # The launcher may free the snapshots of the trainings that the script has now moved past.
         passed = range(max(training.previous, 1), place.number)
         numbers = {*passed[:1], *passed[-SUPERSEDED_MAX:]}
         superseded = [directory_of(training.catalog.directory, number) for number in sorted(numbers)]

@@ -66,6 +66,8 @@ class ResumeCheck:
         is_own = (part.rank, part.ranks) == (self._ranks.rank, self._ranks.size)
         first_attempt = decode(self._stored(resumed), part.snapshot) if is_own and not was_faulty else None
         self._resume = _Resume(part.step, part.ranks, first_attempt)
+        # Without an earlier fingerprint, store this attempt's for the next restart. Otherwise, store nothing.
+        # ``slot`` is None if the state came from disk.
         if first_attempt is None and is_own:
             self._record(Saved(part.snapshot, resumed.slot, is_checkpoint=resumed.slot is None))
         else:
@@ -120,6 +122,7 @@ class ResumeCheck:
     def _report(self, resume: _Resume, repeat: StepRecorder) -> None:
         own = Comparison()
         console = self._snapshots.console
+        # What the loaders found while they returned to their position. None if they compared nothing.
         is_same_data = findings.take_data_comparison()
         if resume.ranks != self._ranks.size:
             console.show(
@@ -149,6 +152,7 @@ class ResumeCheck:
         content = encode(fingerprint)
         if saved.slot is not None:
             saved.slot.fingerprint = content
+        # ``next_rates`` is recorded last, so the file is written only when the step is complete.
         if saved.is_checkpoint and fingerprint.next_rates is not None:
             self._writer.submit(partial(self._write, content))
 

@@ -134,6 +134,7 @@ class Session:
         self._device_waits = DeviceWaits(state.model.model)
         self._check = ResumeCheck(self._snapshots, self.ranks, state.optimizers)
         self.signals.install(self._on_signal)
+        # With a launcher's snapshots, the launcher itself saves the job after Ctrl-C.
         if not self._snapshots.outlives_process:
             self._ctrl_c.install()
         self._timer = stop_timer(environment.stop_at, self.request_stop)
@@ -178,6 +179,7 @@ class Session:
         self.step = resumed.reader.part.step
         self._numbers.load(resumed.reader.skeleton["progress"].get("numbers", "{}"))
         self._state.load(resumed.state, resumed.reader.skeleton, self.step)
+        # Keep the reader for ``load_again``, but free the loaded values.
         self._resumed = resumed._replace(state={})
 
     # --- each step ----------------------------------------------------------------------------------
@@ -228,10 +230,13 @@ class Session:
         self.step = step
         is_stopping = self._snapshots.step_ended(step)
         self._check.step_ended()
+        # The copy may continue only if a hook can make the next update wait for it.
         if not (copies_in_background and self._updates.are_visible):
             self._snapshots.wait()
         if not is_stopping:
             return
+        # The vote has one flag for both causes. A stop request exits, and Ctrl-C (below) raises in the
+        # script.
         if any(self.ranks.gather(self._wants_stop)):
             self._snapshots.announce_stop()
             with suppress(SystemExit):  # from the script's own signal handler
@@ -334,6 +339,8 @@ class Session:
         try:
             if not (has_failed and self._ctrl_c.is_urgent):
                 with pause_progress("checkpoint"):
+                    # After an update whose step has not ended, the live state is inconsistent. None saves the
+                    # newest snapshot instead.
                     step = None if is_updating else self.step
                     self._snapshots.finish(
                         step,

@@ -183,6 +183,7 @@ def may_have_low_precision(optimizer: Any) -> bool:
                 gradient = _elements(parameter.grad, BATCH_ELEMENTS)
                 if gradient is None or len(gradient.unique()) < PARAMETER_ELEMENTS:
                     continue
+                # Many distinct values fit bfloat16 exactly only if they were computed in it.
                 if (gradient.bfloat16() == gradient).all():
                     return True
     return False

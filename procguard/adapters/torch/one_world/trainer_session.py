@@ -1,4 +1,8 @@
-"""``TrainerSession``, and the helpers with which the Transformers and Lightning front ends wrap a loop."""
+"""``TrainerSession``, and the helpers with which the Transformers and Lightning front ends wrap a loop.
+
+A ``Training`` is one of a script's calls of a trainer. Its ``number``, which selects its directory, is 0
+until ``Placement`` has chosen it. ``Session`` does the saving and loading.
+"""
 
 from __future__ import annotations
 

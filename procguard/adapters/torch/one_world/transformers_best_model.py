@@ -2,6 +2,9 @@
 
 A restarted script calls each finished training again, but a later training may have replaced its files in
 ``output_dir``. So the best weights are also kept in the training's checkpoint directory.
+
+``KeptFiles`` holds that copy, labeled with the training's final step. A *rewind* is a user's command that
+takes a job back to an earlier checkpoint.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ step ends, and may be saved, just before the Trainer fetches the batches of the 
 
 A resume has three stages: ``_begin_training`` loads the state, ``_begin_epoch`` repeats the hooks of the
 interrupted epoch, and its first ``_fetch`` returns the loader to the saved batch.
+
+``DataPosition`` has to see each ``iter`` and ``next`` of the loader inside ``fetching``, so that a resume can
+repeat (*replay*) them.
 """
 
 from __future__ import annotations
@@ -168,6 +171,9 @@ class Loop:
         self._patches = patches
         self._position = DataPosition(report_progress)
         self._listening = patches.enter_context(ExitStack())
+        # ``_first_epoch`` is the epoch at which this process begins to train. In the current epoch,
+        # ``_skipped`` counts the batches that the Trainer's own resume has left out, and ``_batches`` those
+        # fetched since.
         self._epoch = self._first_epoch = self._batches = self._step = self._epoch_length = 0
         self._skipped = 0
         self._script_model = trainer.model
@@ -176,6 +182,7 @@ class Loop:
         self._loader: Any = None
         self._deferred_hooks: Method | None = None
         self._iterator: Iterator[Any] | None = None
+        """The restored iterator, which replaces the Trainer's own for the rest of the resumed epoch."""
         self._has_loaded = self._has_fetched = self._is_complete = False
         self._install(patches, trainer)
 
@@ -290,6 +297,8 @@ class Loop:
         if before == now and saved["samples_per_batch"] == self._samples_per_batch():
             self._is_complete |= trainer.state.global_step >= self._max_steps
         else:
+            # Without ``args.max_steps``, the number of steps follows from the batch size, so it cannot be
+            # compared.
             self._is_complete |= saved["finished_at"] is not None and trainer.args.max_steps <= 0
             accumulation = trainer.args.gradient_accumulation_steps
             samples = (self._skipped + saved["position"]["batches"]) * saved["samples_per_batch"]
@@ -303,6 +312,7 @@ class Loop:
         return None if self._session.is_resuming else original(*args, **kwargs)
 
     def _load_rng_state(self, original: Method, path: Any) -> None:
+        # The Trainer's own checkpoint must not overwrite the RNG state that ProcGuard has restored.
         if not self._has_loaded:
             original(path)
 
@@ -346,6 +356,7 @@ class Loop:
         trainer = self._trainer
         if self._session.is_resuming:  # other ranks have no step left in this epoch
             self._return_to_position()
+        # If training stops inside an epoch, keep the position, from which a longer training can continue.
         if not trainer.control.should_training_stop or self._skipped + self._batches >= self._epoch_length:
             self._epoch += 1
             self._batches = 0

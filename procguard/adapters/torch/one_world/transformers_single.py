@@ -2,6 +2,9 @@
 
 A resume assigns those variables. The Trainer's own resume cannot stand in for that: it forgets the sum of the
 losses, and in some of these releases it misses the short step at the end of an epoch.
+
+Of the counters in ``Loop``, ``_skipped`` has the batches of this epoch that the Trainer's own resume has left
+out, and ``_batches`` those fetched since. ``_is_complete`` means that the saved training had finished.
 """
 
 from __future__ import annotations
@@ -56,6 +59,8 @@ class SingleFunctionLoop(Loop):
         variables["epochs_trained"] = self._epoch
         variables["steps_trained_in_current_epoch"] = self._skipped
         if self._session.is_resuming:
+            # Any value but None selects the Trainer's resume path. ``Loop`` keeps it from reading files
+            # there.
             variables["resume_from_checkpoint"] = "ProcGuard"
         if self._epoch >= variables["num_train_epochs"]:
             self._finish()

@@ -2,6 +2,9 @@
 
 A resume replaces the arguments of ``_run_epoch``, so that the Trainer counts the trained batches as skipped.
 ``_skip_batches`` keeps it from really skipping them, because ``Loop`` returns the loader there.
+
+Of the counters in ``Loop``, ``_skipped`` has the batches of this epoch that the Trainer's own resume has left
+out, and ``_batches`` those fetched since. Only ``_skipped`` is left for the Trainer to skip.
 """
 
 from __future__ import annotations
@@ -83,6 +86,7 @@ class SplitLoop(Loop):
     def _init_training_state(self, original: Method, *args: Any, **kwargs: Any) -> tuple[int, int]:
         # A snapshot can be loaded only later, and may be older than the Trainer's own checkpoint.
         self._first_epoch, self._skipped = original(*args, **kwargs)
+        # So the Trainer starts at epoch 0, and ``_run_epoch`` returns immediately for the trained epochs.
         return 0, 0
 
     def _run_epoch(self, original: Method, **arguments: Any) -> None:
@@ -91,9 +95,12 @@ class SplitLoop(Loop):
             trainer.control.should_training_stop = self._is_complete
             self._epoch += 1
             return
+        # ``_begin_batches`` opens a context in this stack, which records the Trainer's ``iter`` call.
         with self._listening:
             self._begin_batches(arguments["train_dataloader"], arguments["steps_in_epoch"])
             if self._session.is_resuming:
+                # Any value but None selects the Trainer's resume path. ``Loop`` keeps it from reading files
+                # there.
                 arguments["resume_from_checkpoint"] = "ProcGuard"
             trained = self._skipped + self._batches
             arguments |= {"epochs_trained": self._first_epoch, "steps_trained_in_current_epoch": trained}

@@ -2,6 +2,9 @@
 
 They are saved among the script's settings, so that a resume can tell that the script now loads another base
 model or dataset.
+
+An unseeded script initializes its weights differently in each process, which must not count as an edit. Such
+a process has a random 64-bit seed, so a seed below ``RANDOM_SEEDS_FROM`` was set by the script.
 """
 
 from __future__ import annotations
@@ -61,12 +64,14 @@ class BaseModel(msgspec.Struct):
         pretrained = [module for module in model.modules() if _name_of(module)]
         weights = {name: parameter for name, parameter in model.named_parameters() if not is_lazy(parameter)}
         is_seeded = bool(_was_seeded)
+        # Only the weights that come from files are the same after a restart.
         if pretrained and not is_seeded:
             loaded = {id(parameter) for module in pretrained for parameter in module.parameters()}
             weights = {name: weight for name, weight in weights.items() if id(weight) in loaded}
         frozen = [name for name, weight in weights.items() if not weight.requires_grad]
         names = frozen or list(weights)
         checksums = {}
+        # Prefer matrices, because biases and norms often begin with the same constants in every model.
         for name in spread([name for name in names if weights[name].dim() > 1] or names, TENSORS_MAX):
             tensors = _plain_tensors(weights[name])
             layout = name, [(tensor.dtype, tensor.shape) for tensor in tensors]

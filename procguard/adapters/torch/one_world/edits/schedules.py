@@ -92,7 +92,9 @@ class _Schedule:
         self._names = [*scheduler_arguments(scheduler), "base_lrs"]
         self._script_rates = list(getattr(scheduler, "base_lrs", ()))
         self._shares_base_rates = self._script_rates == self._initial_rates()
+        """Whether the base rates are the groups' ``initial_lr``, which the optimizer's state holds."""
         self._is_stretched = False
+        """Whether a new length of the training has made the schedule differ from the saved one."""
 
     def save(self) -> ScheduleRecord:
         values = vars(self.scheduler)

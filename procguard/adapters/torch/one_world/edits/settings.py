@@ -3,6 +3,9 @@
 An edited setting is *applied* if the script's new value is in force after the resume, and *overridden* if the
 checkpoint has replaced it. The same settings, with further *traits* of the model and the data, form the
 *identity* by which ``auto.matching`` tells the trainings of one script apart.
+
+The base class keeps the script's initial values as text in ``_own``, and the functions that read their live
+values in ``_readers``. Its ``report`` calls ``_log_edits``. A *trial* is one run of a hyperparameter search.
 """
 
 from __future__ import annotations
@@ -106,6 +109,8 @@ class TrainerScriptSettings(ScriptSettings):
             settings.pop(BASE_MODEL, None)
         if trial is not None:
             settings[TRIAL] = trial
+        # A different *essential* setting suggests another trial. An *adjustable* one, such as the length, may
+        # be edited between two launches of the same training.
         essential = [TRIAL, STRUCTURE, OPTIMIZERS, *self._readers["the optimizer"]()]
         arguments = {name for name in self._readers["arguments"]() if "hparams." not in name} - {DATA_SEED}
         lengths = {settings.get(name) for name in LENGTHS}  # a module may keep a copy for its schedule

@@ -96,7 +96,9 @@ class EpochLoop:
         self._left_by: tuple[str, int] | None = None
         self._unraised: CheckpointError | None = None
         self._repeating = ExitStack()
+        """Undoes the patches that apply while a resume repeats the top of its epoch."""
         self._settings: list[dict[str, Any]] = []
+        """The hyperparameters at the call of ``epochs``, which the script may have set after the load."""
         self._machine = EpochMachine()
         self._engine_steps = 0
         self._was_training = False
@@ -156,6 +158,7 @@ class EpochLoop:
         """The record has no sharded tensors, and ``save`` does not work during a resume."""
 
     def load(self, record: EpochsRecord) -> list[str]:
+        # ``returning`` loads the state a second time, which must not reset the running loop.
         if self._machine.phase is Phase.CREATED:
             self._machine.epoch = record["epoch"]
             self._random = record["random"]
@@ -181,6 +184,7 @@ class EpochLoop:
 
     def _run(self, stop: int) -> Iterator[int]:
         """Yield the epochs. If the script closes this generator, tell a ``break`` from an exception."""
+        # Both arrive as ``GeneratorExit``, so only the frame of the script's loop can tell them apart.
         consumer = consumer_code()
         while self._machine.epoch < stop:
             self._begin_epoch()
@@ -208,6 +212,7 @@ class EpochLoop:
 
     def _begin_epoch(self) -> None:
         """Record the RNG state and the variables at the top of an epoch, or restore them in a resume."""
+        # The *leader* is the loader whose request ended the saved step. None means between two epochs.
         if self.loaders.saved is not None and self.loaders.saved["leader"] is None:
             self.loaders.return_to_position()
         if self.loaders.saved is None:
@@ -372,6 +377,7 @@ class EpochLoop:
             return
         self._left_by = early_exit.this_process()
         self._session.announce_early_exit()
+        # The script has left after its pass, as in early stopping, so the epoch counts as complete.
         if self.loaders.saved is None and not self.loaders.leave_pass():
             self.poll_updates()
             self._end_epoch()
@@ -398,6 +404,7 @@ class EpochLoop:
                     "script needs one, such as the epoch or the loss, keep it in a dictionary in state"
                 )
                 self.loaders.return_to_position(trains=False)
+            # An absent rank can make a step be skipped, so repeat until all ranks have ended one together.
             while self._has_unsaved_steps:
                 self.end_step()
             self._session.close()

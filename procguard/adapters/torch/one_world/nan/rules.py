@@ -6,6 +6,10 @@ Otherwise, training continues as it would under torchrun.
 
 To *go back* is to restart from the newest snapshot. ``NanWatch`` reports its findings here, and carries out
 the ``GoBack`` or ``Continue`` that it gets.
+
+``NanWatch`` *samples* a few weights after every step, and reads all of them before a snapshot. It calls
+``found_finite`` or ``found_nan`` after each full read. For a ``GoBack``, it then calls ``awaits_repair``, and
+restarts only if that returns False.
 """
 
 from __future__ import annotations
@@ -57,6 +61,7 @@ class NanRules:
         self._earlier = earlier
         self.accepted: Continue | None = None
         self.pending: Incident | None = None
+        # An earlier attempt has accepted this NaN and saved it, so going back would not help.
         if starts_with_nan and earlier is not None and earlier.step <= step:
             self._accept(earlier, "before the step that the job has resumed from")
 
@@ -85,6 +90,8 @@ class NanRules:
         if self.pending is not None:
             return GoBack(self.pending)
         incident = Incident(self._finite_step, step)
+        # A suspect next step means that the earlier attempt found its NaN only after ``step``. Its samples
+        # would have shown this NaN, so this is a new fault, and worth another restart.
         is_new = is_sampled and self.is_suspect(step + 1)
         if self.is_suspect(step) and not (is_new or self._retries):
             return self._accept(incident, "also when it was repeated")

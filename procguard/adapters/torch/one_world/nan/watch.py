@@ -53,6 +53,7 @@ class NanWatch:
         self._checked = _Checked(step, may_save=True)
         stored = ranks.gather(None if ranks.rank else self._stored())[0]
         earlier = None if stored is None else Incident(*stored)
+        # Whether the recovery policy tries another node after a repeated NaN. Only then is its source needed.
         retries = snapshots.launcher is not None and snapshots.launcher.retries_nan
         self.rules = NanRules(step, earlier, starts_with_nan=self._scan.started_with_nan, retries=retries)
         self._rank = ranks.rank
@@ -67,6 +68,7 @@ class NanWatch:
         elif earlier is not None:
             snapshots.console.withdraw(self._topic)
         # Reading the optimizer's state at each snapshot would triple the cost of the check.
+        # A NaN in that state would spoil the weights after every restart, so go back to the older snapshot.
         is_spoiled = self.rules.is_suspect(step + 1) and any(map(self._scan.has_nan_state, state.optimizers))
         if is_spoiled and snapshots.drop_newest():
             snapshots.request_restart(f"{NAN_CAUSE} through the optimizer's state of step {step}")
@@ -93,6 +95,7 @@ class NanWatch:
         if (step == self._checked.step and not is_overdue) or self._has_resumed_with_nan:
             return self._checked.may_save
         finding = self._scan.read_all()
+        # For a NaN, the rules decide below: ``pending`` waits for a repair, and an ``accepted`` NaN is saved.
         self._checked = _Checked(step, may_save=finding.has_nan or not finding.has_new_infinity)
         if finding.has_nan or finding.has_new_infinity:
             self._report_gradients()
@@ -140,6 +143,7 @@ class NanWatch:
         with suppress(OSError):  # --stalled-restarts then limits the attempts
             snapshots.directory.storage.put(FILE, msgspec.json.encode(effect.incident))
         if isinstance(effect, GoBack):
+            # ``request_restart`` returns only if there is no restart, with the reason.
             self.rules.not_restarted(
                 effect.incident, snapshots.request_restart(f"{NAN_CAUSE} at step {effect.incident.step}")
             )
