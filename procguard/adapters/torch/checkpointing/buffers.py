@@ -52,6 +52,7 @@ class Buffer:
         """Allocate and map at least ``end`` bytes, or raise ``MemoryError``. The content stays."""
         self.unmap()
         size = end + min(max(end // 64, SLACK_BYTES_MIN), SLACK_BYTES_MAX)
+        # If most pages have yet to be allocated, several threads share that work.
         is_new = os.fstat(self.slot.descriptor).st_size < size // 2
         self.slot.reserve(size + RESERVED_METADATA_BYTES, spare_bytes)
         try:
@@ -65,6 +66,7 @@ class Buffer:
     def arrange(self, chunks: tuple[Chunk, ...]) -> None:
         """Create the views. Only a chunk that stays in its place keeps its view and its content ID."""
         assert self._whole is not None
+        # Tied tensors have the same start, and only the first of them gets a view.
         first_at = {chunk.start: chunk for chunk in reversed(chunks)}
         places = {chunk.key: chunk for chunk in reversed(first_at.values())}
         for key, chunk in self._places.items():

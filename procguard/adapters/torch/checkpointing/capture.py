@@ -31,6 +31,7 @@ from procguard.errors import UnsupportedState
 from procguard.snapshots.format import Devices, KeyPath
 
 EXACT_INTEGER_MAX = 2**53
+"""A larger integer is stored as text, because a JSON reader may round it."""
 PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
 _metadata_of = attrgetter("shape", "dtype", "layout", "device")
 
@@ -311,6 +312,8 @@ class Capturer:
         if (key := (mesh, placements, tensor.shape)) not in self._shardings:
             if any(placement.is_partial() for placement in placements):
                 raise _unsupported(path, "it is a DTensor with a pending reduction")
+            # A placement without ``dim`` replicates. The ranks along those mesh dimensions hold the same
+            # shard.
             dimensions = [getattr(placement, "dim", None) for placement in placements]
             along = tuple(
                 slice(None) if dimension is None else index

@@ -1,4 +1,8 @@
-"""Postpones the ``KeyboardInterrupt`` of Ctrl-C until the step has ended, so that it can be saved."""
+"""Postpones the ``KeyboardInterrupt`` of Ctrl-C until the step has ended, so that it can be saved.
+
+``Session`` reads ``is_pending`` after each step. Once all ranks have agreed to stop, it calls
+``save_and_raise``.
+"""
 
 from __future__ import annotations
 

@@ -57,6 +57,7 @@ class DeviceMap:
 
 def _counterpart(name: str, saved: Devices, of_model: torch.device | None) -> torch.device:
     """Return the device that is as far from the new home as ``name`` was from the saved home."""
+    # If the model was on an accelerator and no longer is, the other tensors follow it to the CPU.
     home = of_model or (CPU if saved.holds_model else _current_device(name.partition(":")[0]))
     offset = _index_in(name) - _index_in(saved.home)
     if home.index is None or not offset:

@@ -2,6 +2,9 @@
 
 A checkpoint is *published*, which makes it visible to a resume, once all ranks have written their parts. The
 waits for a write end when it has stalled for some time, so that a hung disk cannot hang training.
+
+A ``Write`` runs on its own thread. Its ``await_others(seconds)`` waits until the checkpoint is published, or
+until the other writers have made no progress for that long.
 """
 
 from __future__ import annotations
@@ -109,9 +112,12 @@ class DiskWrites:
         max_wait_s = FINAL_STALL_S if waits_for_ranks else 0.0
 
         def work(write: Write, part: Part, read: ReadChunk) -> None:
+            # A periodic write of this step is under way, so let it finish unless it stalls.
             if earlier is not None and earlier.step == step:
                 while earlier.is_running and earlier.stalled_s < STALL_S:
                     write.await_others(0.0)
+            # Another replica is the writer. If it publishes the checkpoint, ``write.write`` has nothing to
+            # do.
             if not is_writer:
                 write.await_others(OTHER_WRITER_TIMEOUT_S)
             else:
@@ -138,7 +144,10 @@ class DiskWrites:
         return write.is_published
 
     def retract(self, replica: str) -> None:
-        """Set aside the last checkpoint that this rank has written."""
+        """Set aside the last checkpoint that this rank has written.
+
+        Call this if the replica's weights have diverged from its peers', so that no resume loads them.
+        """
         if self._last_step is None:
             return
         if self._write is not None:

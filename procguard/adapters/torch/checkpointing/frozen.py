@@ -118,6 +118,7 @@ class FrozenParameters:
             if found.get(key) == watch.evidence and watch.evidence.pages not in written:
                 self._watches[key] = watch
             elif key in found:
+                # A tensor that was unchanged for this long starts its backoff over.
                 if self._snapshots - watch.began > PAUSE_MAX:
                     self._pauses.pop(key, None)
                 self._pause(key)

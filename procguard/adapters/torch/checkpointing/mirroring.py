@@ -4,6 +4,9 @@ Each node has one *target* node, whose copy (the *mirror*) lets the job resume a
 launcher's snapshot server sends the bytes. A rank only requests the copy once its snapshot is *sealed*
 (complete), and reports the outcome in its *vote*, the all-reduce of flags after each step. A mirror counts
 once all ranks have reported success.
+
+``find_mirrored`` and ``pair`` run once after each start. Then each step calls ``vote`` and, with the ranks'
+combined result, ``observe``. ``Pace`` spaces the copies out, so that they do not slow training.
 """
 
 from __future__ import annotations
@@ -113,6 +116,7 @@ class Mirroring:
         except (OSError, ConfigError) as error:
             _log.warning("Snapshots are not mirrored, %s: %s", CONSEQUENCE, error)
         found = [of_rank for of_rank in ranks.gather(own) if of_rank]
+        # Each node's first rank has offered an address. Mirroring needs one from every node.
         if len(found) < len(set(self._nodes)):
             self.drop()
             return False
@@ -146,7 +150,9 @@ class Mirroring:
 
     def send(self, slot: Slot, snapshot: str) -> None:
         """Have the snapshot server copy a sealed slot. Does not block."""
+        # The target must not overwrite the last complete mirror.
         keep = self.newest.snapshot if self.newest else ""
+        # The mirrors that this node receives must leave room for its ranks to return to their peak memory.
         reserved = len(self._neighbors) * below_peak_bytes()
         try:
             self._link.copy(slot, snapshot, keep, reserved)

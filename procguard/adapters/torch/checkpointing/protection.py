@@ -125,6 +125,7 @@ class Protection:
             return True
         self._console.withdraw(self._topic)  # an earlier attempt may have warned
         self._mention(max(self._ranks.gather(self._check.caveat())))
+        # An earlier attempt has already printed this line.
         is_restarted = self.step and TrainerSettings.read().restart_count
         if self._outlives_process and not (is_restarted or self._caveat):
             text = f"The job is protected: its snapshot of step {part.step} has {format_bytes(sum(sizes))}."
@@ -138,6 +139,7 @@ class Protection:
         """Return the size of this rank's part, what it lacks, and why it could not be restored."""
         try:
             part = msgspec.json.decode(msgspec.json.encode(part), type=resolved(Part))
+            # Tied tensors share a start, and a *spare* chunk is a copy of one that another node writes.
             size = sum({chunk.start: chunk.length for chunk in part.chunks if not chunk.is_spare}.values())
             return size, self._check.rehearse(DryReader(part)), ""
         except Exception as error:  # noqa: BLE001  # a resume would fail in the same way, and the user is told

@@ -87,6 +87,7 @@ class Reader:
         self.part = parts.read(own)
         self.skeleton = skeleton(self.part)
         self._chunks: dict[tuple[str, int], dict[tuple[int, ...], tuple[int, Chunk]]] = {}
+        """The known chunks with their holders, by their tensor and then by their offsets."""
         self._add(self.part)
         # After resharding, a rank's shards were saved at about the same relative position in the world.
         sources = set(self.part.sources)
@@ -179,6 +180,8 @@ class Reader:
         if not isinstance(node, list):
             return node
         tag = node[0]
+        # A dictionary's node lists keys and values alternately, so this tests its first entry. The two
+        # special records are a tensor subclass, and a tensor in an attribute of the script.
         if node[:3] == ["dict", TYPE_KEY, subclasses.TAG]:
             return self._wrapper(self._wrapper_record(node, path, template, into), path, template, into)
         if node[:3] == ["dict", TYPE_KEY, "tensor"]:

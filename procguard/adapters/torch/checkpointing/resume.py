@@ -4,6 +4,9 @@ The candidates are the checkpoints, and the snapshots that all ranks find on the
 such snapshot, ``SnapshotRecovery`` first tries to complete one from what the nodes still hold, including
 their *mirrors* (copies of another node's snapshots). The ranks then read the best candidate, and all move on
 to the next if any rank finds it damaged.
+
+A *session* is the random ID of one attempt, with which the names of its snapshots begin. A checkpoint is
+*staged* while the ranks write it, and *published* once it is complete.
 """
 
 from __future__ import annotations
@@ -79,6 +82,7 @@ class Resumption:
         slots = memory.slots
         self._has_consolidated = False
         self._restored: str | None = None
+        """The name of the snapshot that ``SnapshotRecovery`` has completed in memory, if any."""
         sealed = filter(None, (slot.read_sealed() for slot in slots))
         indexes = [held.metadata for held in (*sealed, *(mirrors or ()))]
         traces = [(index.job.since, index.part.step, session_of(index.part.snapshot)) for index in indexes]
@@ -193,6 +197,7 @@ class Resumption:
         ]
         offers = [[Candidate(*fields) for fields in of_rank] for of_rank in self._ranks.gather(own)]
         names = set.intersection(*({offer.snapshot for offer in of_rank} for of_rank in offers))
+        # The minimum makes a snapshot untrusted if any rank distrusts it.
         in_memory = [
             min(offer for of_rank in offers for offer in of_rank if offer.snapshot == name) for name in names
         ]
@@ -270,6 +275,8 @@ def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup, is_shared:
     saved_ranks = reader.part.ranks
     if ranks.rank or (saved_ranks == ranks.size and len(holders) == saved_ranks):
         return
+    # A tensor's ``group`` is the lowest rank that holds it. In the last rank's part, 0 therefore means that
+    # the tensor is shared with rank 0.
     nodes = _optimizer_tensors(part_of(holders[-1]))
     if is_shared and not any(node.group and node.shape for node in nodes):  # the ranks had not diverged
         return

@@ -47,7 +47,9 @@ class ScriptSettings:
     def __init__(self) -> None:
         self._readers: dict[str, Callable[[], Mapping[str, Any]]] = {}
         self._own: dict[str, str] = {}
+        """The values with which this script began."""
         self._saved: dict[str, str] = {}
+        """The values with which the saved job began, from ``load`` until ``report``."""
         self._overridden: dict[str, str] = {}
         """The recorded values that the checkpoint keeps in force. The next resume reports them again."""
         self._encoded: str | None = None
@@ -90,6 +92,7 @@ class ScriptSettings:
         if not (edited := [name for name in self._own if name in saved and self._differs(name, saved[name])]):
             return
         live = {name: text for read in self._readers.values() for name, text in _as_text(read()).items()}
+        # An edit is overridden if the load has replaced the script's value.
         self._overridden = {name: saved[name] for name in edited if live.get(name) != self._own[name]}
         self._encoded = None
         if self._logs:

@@ -215,8 +215,10 @@ class Snapshotter:
             ranks.run_on_all_ranks(partial(loader.load, load, resumed))
         self._claim.acquire(memory.session, resumed.damaged if resumed else (), self._resources)
         mirrored = pool.start_mirroring(resumed, mirrors, is_only_replica=loader.is_only_replica)
+        # The step and the Unix time of the newest checkpoint, or None.
         checkpoint = self._writes.status.newest
         pool.start(resumed, mirrored, checkpoint_age_s=_age_s(checkpoint[1]) if checkpoint else 0.0)
+        # A new node has just received this snapshot from a mirror.
         if resumed is not None and resumed.is_restored:
             self._save_after_node_loss()
 
@@ -287,6 +289,7 @@ class Snapshotter:
         decision = self._voter.decide(agreed)
         serial = self._voter.serial
         buffer = self._pool.apply(agreed, decision)
+        # Any node's newest snapshot is enough to resume, so an outdated mirror would only lose more steps.
         if self._state.is_on_every_node and not agreed.is_writing:
             self._pool.abandon_stale_mirror()
         if protection is not None and agreed.lacks_memory and not self._pool.schedule.buffers:
@@ -300,6 +303,8 @@ class Snapshotter:
     @internals.without_garbage_collection()
     def _save(self, step: int, buffer: Buffer | None, decision: Plan) -> None:
         """Capture the state, and copy it to ``buffer``. Without a buffer, write it directly to disk."""
+        # The answer may differ between ranks, so a rank that must not save still joins the collective
+        # capture.
         may_save = self.may_save(step)
         try:
             state = self._state.capture(step, self._voter.serial)

@@ -1,4 +1,8 @@
-"""Chooses the memory into which each saved tensor is read, so that a device holds it only once."""
+"""Chooses the memory into which each saved tensor is read, so that a device holds it only once.
+
+A ``TensorNode`` has the shape, dtype and sharding of a saved tensor, and a ``path`` is the tuple of keys that
+leads to it in the state.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,7 @@ class Destinations:
     def _allocate(self, node: TensorNode, path: KeyPath, live: Any) -> torch.Tensor:
         parameter = self.model.parameter_at(path)
         like = live if _has_shape(live, node) else parameter
+        # The load copies these into live tensors, so they need no device memory of their own.
         if self.model.is_read_to_host(path):
             return on_host(node, like)
         if (sharded := _sharded_like(node, like)) is not None:
@@ -56,6 +61,7 @@ class Destinations:
     def _may_overwrite(self, node: TensorNode, path: KeyPath, live: Any) -> bool:
         if not _has_shape(live, node) or live.dtype != dtype_named(node.dtype):
             return False
+        # The load would overwrite a parameter and its optimizer state anyway.
         if self.model.parameter_at(path) is not None:
             return True
         if not is_dense(live) or live.is_inference() or 0 in live.stride():
@@ -106,6 +112,7 @@ def _sharded_like(node: TensorNode, like: Any) -> torch.Tensor | None:
     dtype = dtype_named(node.dtype)
     if node.shape and _has_shape(like, node):
         return torch.empty_like(like, dtype=dtype, requires_grad=False)
+    # The tensor is not shaped like its parameter, as with a factored optimizer, so use its saved sharding.
     if node.sharding is None:
         return None
     from torch.distributed.tensor import Replicate, Shard, empty

@@ -74,6 +74,7 @@ class FilledTensors:
 
 
 def _evidence_of(tensor: torch.Tensor) -> object:
+    """Return a value that reveals changes. On the host, it covers the ends outside of the watched pages."""
     if tensor.is_cpu:
         return evidence_on_host(tensor)
     try:

@@ -1,4 +1,8 @@
-"""Reads one rank's state from a snapshot or checkpoint, and checks that it fits this job."""
+"""Reads one rank's state from a snapshot or checkpoint, and checks that it fits this job.
+
+A reader's ``part`` is what one rank has saved. That is another rank's if this rank saved nothing, as in a job
+that has grown. Its ``skeleton`` is the part's state dict with only the shape and dtype of each tensor.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,8 @@ class StateLoader:
         Raises:
             UsageError: another model or setup saved the state.
         """
+        # First repeat what training did to the model's structure: pruning, initializing lazy modules, and
+        # resizing the buffers named under ``RESHAPED_KEY``. Otherwise, those would count as mismatches.
         self.model.materialize(reader.skeleton["model"], reader.skeleton.get(RESHAPED_KEY, ()))
         current = self.model.read()
         part = reader.part
@@ -58,7 +64,9 @@ class StateLoader:
             for key in (*current, "rng")
         }
         if (part.replica, part.rank) != (self.replica, self.ranks.rank):
+            # With another rank's state, two ranks would draw the same numbers. None has this rank reseeded.
             state["rng"] = None
+        # Tells the optimizer's load that the reader has already put each tensor on the right device.
         state[PLACED_KEY] = part.devices is not None and part.devices.holds_model
         return state | read_extra(reader)
 
@@ -74,6 +82,7 @@ class StateLoader:
                 "the result can differ from that of an uninterrupted job",
                 rank,
             )
+        # Without a slot, the state came from disk. Only then can a rank *borrow* another's optimizer state.
         if resumed.slot is None:
             with suppress(Damaged, OSError):  # the report also reads parts that no rank needs to resume
                 report_borrowed_optimizer_state(reader, self.ranks, self.model.shares_optimizer_state)
@@ -90,13 +99,19 @@ class StateLoader:
 
 
 def report_diverged_ranks(reader: Reader, ranks: RankGroup) -> None:
-    """Warn if tensors that were stored once without a comparison had differed between ranks. Collective."""
+    """Warn if tensors that were stored once without a comparison had differed between ranks. Collective.
+
+    A final checkpoint may be written when the ranks can no longer compare their replicated tensors. Each rank
+    then records ``unverified``: the lowest rank of its DDP group, and a digest of those tensors.
+    """
     recorded = [reader.part.unverified]
     with suppress(Damaged, OSError):
         if reader.part.unverified is not None:  # include the ranks that the job no longer has
+            # Each remaining rank reads the removed ranks that equal its own modulo the new size.
             removed = (rank for rank in reader.parts.ranks if rank % ranks.size == ranks.rank != rank)
             recorded += [reader.parts.read(rank).unverified for rank in removed]
     found = {tuple(record) for of_rank in ranks.gather(recorded) for record in of_rank if record}
+    # More distinct records than groups means that some group has two digests.
     if ranks.rank == 0 and len(found) > len({lowest_rank for lowest_rank, _ in found}):
         _log.warning(
             "The ranks' weights or other tensors differed at step %d, but were saved only once, so some "

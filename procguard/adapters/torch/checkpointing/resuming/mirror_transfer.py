@@ -58,6 +58,7 @@ def transfer_mirrors(
     # All ranks follow one order, so the blocking transfers cannot deadlock.
     for rank in sorted(absent):
         transfer(rank, rank)
+    # Each absent rank now has its mirror. Next, it fetches the replicated chunks that the mirror omits.
     for rank, sources in enumerate(ranks.gather(receiver.sources)):
         if sources is not None:
             near_mirror = [part for part in holders if holders[part] == holders[rank] and part not in absent]
@@ -110,6 +111,7 @@ class _Receiver:
             self._problem = "the mirror changed while it was sent"
 
     def _begin(self, mirror: Index) -> None:
+        # ``original_part`` lists all chunks as the lost rank had them, including those that the mirror omits.
         self._index = replace(mirror, part=mirror.original_part, original_chunks=())
         chunks = self._index.part.chunks
         neighbors = self._memory.neighbors

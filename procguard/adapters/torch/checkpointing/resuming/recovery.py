@@ -34,10 +34,13 @@ class _Holding(NamedTuple):
     name: str
     step: int
     size: int
+    """The number of ranks in the job that took the snapshot."""
     is_suspect: bool
     own: list[int]
+    """The ranks whose parts this node has taken itself. ``mirrored`` has those of another node."""
     mirrored: list[int]
     is_whole: bool
+    """Whether the node's own parts hold the whole model and optimizer state."""
     writer: int
     """The first rank of the node, which sends or writes these parts."""
 
@@ -85,6 +88,7 @@ class SnapshotRecovery:
             if memory is not None and self._restore(holdings, memory):
                 self.restored = holdings[0].name
                 break
+            # Prefer an older snapshot with all parts to a newer one for which the lost ranks need new seeds.
             can_be_exact = any(not (_missing(other) or _is_suspect(other)) for other in ordered[place + 1 :])
             if self._publish(holdings, may_reseed=not can_be_exact):
                 break
@@ -114,6 +118,8 @@ class SnapshotRecovery:
         if not size == len(holders) == len(nodes) or _is_suspect(holdings):
             return False
         writer_on = {nodes[holding.writer]: holding.writer for holding in holdings}
+        # Surviving ranks must be on their old nodes, and lost ranks on nodes that hold no part of the
+        # snapshot.
         has_moved = any(survivors.get(rank) != writer_on.get(node) for rank, node in enumerate(nodes))
         if has_moved or self._on_rank_0(partial(self._directory.has_step_or_later, step + 1)):
             return False
@@ -138,6 +144,7 @@ class SnapshotRecovery:
         own = self._own.get(name)
         mirror = self._mirrors.get(name)
         whole = next((holding.writer for holding in holdings if holding.is_whole and may_reseed), None)
+        # Wait for a departing node only if no rank (``whole``) can write the checkpoint alone.
         if missing and not self._on_rank_0(partial(self._will_arrive, name, step, missing, whole is None)):
             if whole is None:
                 return False

@@ -2,6 +2,9 @@
 
 A script can write through ``.data`` at any time, and restore the old values before the copy ends. No version
 counter shows that, so each copy is compared with a digest from the moment at which the snapshot began.
+
+For each snapshot, ``Copier`` calls ``select``, then ``verify`` on its copying thread, and ``stop_watching``
+before the next update. ``capture.trained`` has the keys of the parameters and the optimizer state.
 """
 
 from __future__ import annotations

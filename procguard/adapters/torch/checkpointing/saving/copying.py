@@ -65,8 +65,11 @@ class Copier:
         part = state.metadata.part
         self._pool.clear(buffer)
         is_new = not buffer.views
+        # ``chunks`` (the places of the tensors) stays the same object while the layout is unchanged.
         if buffer.chunks is not part.chunks and not _allocate(buffer, state):
             return None
+        # A frozen parameter keeps its *content ID* while it is unchanged. ``holds`` has the IDs in this
+        # buffer.
         buffer.holds = dict(buffer.holds.items() & part.content_ids.items())
         pending = [key for key in buffer.views if key not in buffer.holds]
         later = self._stable.select([key for key in pending if key not in part.content_ids], capture)

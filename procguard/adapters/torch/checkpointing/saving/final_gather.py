@@ -28,6 +28,8 @@ def gather_if_all_arrive(store: dist.Store, rank: int, size: int, name: str, val
     deadline = time.monotonic() + TIMEOUT_S
     try:
         store.set(f"{name}/{rank}", json.dumps(value))
+        # The last rank to arrive proposes all values, and a rank that times out proposes None. The first
+        # wins.
         proposal = None
         if store.add(f"{name}/arrived", 1) == size:
             proposal = [json.loads(store.get(f"{name}/{peer}")) for peer in range(size)]

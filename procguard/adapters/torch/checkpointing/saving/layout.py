@@ -2,6 +2,10 @@
 
 Replicated tensors are deduplicated: one rank per node keeps a copy in memory, and one node writes it to disk.
 The assignment is deterministic, so the ranks agree on it without communicating.
+
+A *shard* is this rank's piece of a tensor, and its *holders* are the ranks that have the same piece. A
+*chunk* is a shard's place in a buffer. It is *spare* if another node writes it to disk. ``sources`` lists the
+other ranks that write this rank's shards.
 """
 
 from __future__ import annotations
@@ -76,6 +80,7 @@ class Planner:
         loads: dict[tuple[int, ...], _Loads] = {}
         node = self._nodes[self._rank]
         for shard in sorted(shards, key=lambda chunk: (chunk.same_as is not None, chunk.key)):
+            # A tied tensor points to the bytes of its original, which the sort has placed before it.
             if shard.same_as is not None:
                 if first := chunks.get(shard.same_as):
                     chunks[shard.key] = replace(first, key=shard.key)

@@ -3,6 +3,8 @@
 A *capture* reads the state dicts, and splits them into structure and tensors. The ranks then exchange their
 errors, and digests of the tensors that should be replicated, since equal tensors are stored only once.
 Finally, each rank lays out its share of the tensors, and builds the snapshot's metadata.
+
+A frozen parameter keeps its *content ID* while it is unchanged, so that it is hashed and copied only once.
 """
 
 from __future__ import annotations
@@ -123,6 +125,7 @@ class LiveState:
         self._shares_errors = shares_errors
         self._store = internals.default_store() if is_compared or (shares_errors and ranks.size > 1) else None
         self._capturer = self._new_capturer()
+        """Caches which ranks hold each tensor, so it is replaced when a comparison changes that."""
         self._planner = Planner(ranks.rank, memory.nodes)
         self._frozen = FrozenParameters()
         self._side_streams = SideStreams()
@@ -204,6 +207,7 @@ class LiveState:
         waited_s = time.perf_counter() - arrived
         if replication is not None:
             found = None if outcomes is None else [outcome.digests for outcome in outcomes]
+            # ``unverified`` is a digest that the next resume compares, if the ranks cannot do so now.
             has_changed, unverified = replication.compare(capture, content_ids, found)
             if has_changed:
                 self._capturer = self._new_capturer()
@@ -226,6 +230,7 @@ class LiveState:
         memory = self._memory
         labels = self._labels
         chunks, end, sources = self._planner.lay_out(capture.shards)
+        # ``fixed`` stays the same object until the model's or the optimizer's tensors change their form.
         if self._planner.fixed is not self._examined_shards:
             self._examined_shards = self._planner.fixed
             is_unique = labels.needs_every_rank or not self._is_symmetric

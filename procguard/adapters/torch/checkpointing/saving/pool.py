@@ -3,6 +3,9 @@
 A buffer maps a *slot* of shared memory, which is *sealed* once its snapshot is complete. A *mirror* is a copy
 of a snapshot on another node. The ``Schedule`` chooses the buffer for each snapshot from the ranks' common
 vote, so all ranks keep the same steps.
+
+After the resume, ``Snapshotter`` calls ``start_mirroring`` and ``start``, and then ``apply`` after each step.
+``memory.link`` is the connection to the launcher, without which no snapshot survives a restart.
 """
 
 from __future__ import annotations
@@ -95,9 +98,11 @@ class BufferPool:
         if memory.mirror_link is None:
             return None
         mirroring = Mirroring(memory.mirror_link, self._ranks, memory.nodes)
+        # Keep no mirror of a later step than the resumed one, and none at all (-1) unless memory was resumed.
         step = resumed.reader.part.step if resumed and resumed.slot else -1
         not_newer = [snapshot for snapshot in snapshots_in(memory.slots) if snapshot.step <= step]
         kept = mirroring.find_mirrored(not_newer, mirrors)
+        # With replicas, a peer heals a lost node. A mirrored snapshot occupies a buffer, so two are needed.
         is_wanted = is_only_replica and self._num_buffers(resumed) > 1
         if not mirroring.pair(memory.session, kept, is_wanted=is_wanted):
             return None

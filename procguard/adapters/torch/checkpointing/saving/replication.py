@@ -92,6 +92,8 @@ class Replication:
         ranks = self._model.replicated_ranks
         groups = self._groups_of(capture)
         if found is None:
+            # Keep the last result, and record a digest with which the next resume can detect that it was
+            # wrong.
             shared = [key for key, path in capture.paths.items() if path in self._shared]
             return False, (ranks[0], self._digest_of(shared, capture, content_ids)) if shared else None
         for theirs in (found[rank] for rank in ranks if found[rank] != found[ranks[0]]):
@@ -103,6 +105,7 @@ class Replication:
 
     def _groups_of(self, capture: Capture) -> dict[str, list[str]]:
         """Return the keys of the tensors in each group that may still be equal."""
+        # ``paths`` stays the same object while the state keeps its form.
         if capture.paths is not self._grouped_paths and len(self._model.replicated_ranks) > 1:
             self._grouped_paths = capture.paths
             self._groups = {}

@@ -1,4 +1,8 @@
-"""Writes the final checkpoint when training ends or is interrupted."""
+"""Writes the final checkpoint when training ends or is interrupted.
+
+A ``step`` of None means that the live tensors may be from the middle of a step. After each step, the ranks
+*vote* in an all-reduce on whether to save it, and ``voter.serial`` is 0 until this process has done so.
+"""
 
 from __future__ import annotations
 
@@ -69,5 +73,6 @@ class FinalCheckpoint:
             self.copier.wait()
         if (snapshot := self.pool.newest_at(step)) is not None:
             return step, snapshot.read
+        # No buffer is free or fits in memory, so write from the live tensors.
         live = read_without_snapshot(captured)
         return step, lambda: live

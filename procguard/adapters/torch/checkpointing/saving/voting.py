@@ -2,6 +2,9 @@
 
 A *vote* is a tuple of flags, which the all-reduce combines with a logical OR. Each rank passes the result to
 its own ``Schedule``, and so gets the same plan.
+
+A script's exit handler writes the final checkpoint without collectives, so it relies on the latest comparison
+to know which tensors are equal on all ranks.
 """
 
 from __future__ import annotations
