@@ -20,4 +20,5 @@ def keep_worker_queues_open(iterator: Any) -> None:
 
     The garbage collector would close the queues first, and then block for five seconds per worker.
     """
+    # The finalizer does nothing. It only keeps the queues reachable until the iterator is collected.
     weakref.finalize(iterator, id, getattr(iterator, "_index_queues", None)).atexit = False

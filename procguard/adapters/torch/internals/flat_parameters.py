@@ -23,6 +23,7 @@ def packed_parameters(wrapper: Any) -> Iterator[PackedParameter]:
     flat = wrapper._handle.flat_param
     offsets = zip(accumulate(flat._numels_with_padding, initial=0), flat._is_padding_mask, strict=False)
     starts = [start for start, is_padding in offsets if not is_padding]
+    # Without ``use_orig_params``, all parameters share the flat parameter's ``requires_grad``.
     originals = flat._params or [flat] * len(starts)
     packed = {
         name: PackedParameter(name, start, list(shape), original.requires_grad)

@@ -50,6 +50,7 @@ def next_index_of(iterator: object) -> int | None:
     wrappers = [holder for holder in holders if type(holder) in (zip, islice, GeneratorType)]
     for holder in [*holders, *(gc.get_referrers(*wrappers) if wrappers else ())]:
         if type(holder) is enumerate:
+            # Only its pickled form, ``(enumerate, (iterator, index))``, reveals the index.
             return int(holder.__reduce__()[1][1])
     return None
 
@@ -86,6 +87,7 @@ def is_raising_in(consumer: CodeType | None) -> bool:
     if frame is None or frame.f_code is not consumer:
         return False
     instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    # These instructions can drop the last reference to the generator without an exception.
     return not instruction.startswith(("POP_", "RETURN_", "STORE_", "DELETE_"))
 
 

@@ -5,7 +5,10 @@
 Each subclass reports to the tracker when it begins a *pass* (one iteration over the loader), takes indices
 from the sampler, or yields a batch. In a *replay*, which repeats a saved pass after a restart, it yields a
 *placeholder* for each trained batch instead of loading it. A *stream* is an ``IterableDataset``, and a
-*fetcher* is the object with which PyTorch skipped_workers indices into a batch.
+*fetcher* is the object with which PyTorch turns indices into a batch.
+
+A stream has no indices to skip, so a replay has it *seek* to the saved batch. ``tracker.head`` then holds any
+first batches that must be delivered again.
 """
 
 from __future__ import annotations
@@ -254,6 +257,8 @@ class _WorkerIterator(SeededIterator):
             self._tracker.before_reuse()
         self._tracker.begin_pass(self)
         if not first_iter:
+            # A task ends with its result if that has arrived. PyTorch's ``_reset`` drains the other results
+            # through ``_get_data``, before it requests the first new index.
             for task in self._task_info.values():
                 self.discard(task[-1])
         self.is_discarding = not first_iter

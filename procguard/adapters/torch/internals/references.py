@@ -44,12 +44,14 @@ def consulted_names(code: CodeType) -> frozenset[str]:
     for first, second, third in zip(steps, steps[1:], [*steps[2:], steps[-1]], strict=False):
         if first.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
             appends = second.opname in ("LOAD_METHOD", "LOAD_ATTR") and second.argval in ("append", "extend")
+            # ``name[0] += x`` duplicates the container and the index, to read the item and then store it.
             repeats_pair = (third.opname, third.arg) in (("DUP_TOP_TWO", None), ("COPY", 2))
             updates_item = second.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and repeats_pair
             if not (appends or updates_item):
                 uses[first.argval] += 1
         adds = (first.opname, first.argrepr) in (("INPLACE_ADD", ""), ("BINARY_OP", "+="))
         if adds and second.opname in ("STORE_GLOBAL", "STORE_DEREF"):
+            # This cancels the load with which ``name += x`` began.
             uses[second.argval] -= 1
     nested = [consulted_names(const) for const in code.co_consts if type(const) is CodeType]
     return frozenset(name for name, count in uses.items() if count > 0).union(*nested)
