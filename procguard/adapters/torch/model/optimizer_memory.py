@@ -2,6 +2,9 @@
 
 PyTorch converts all state to the dtype and device of its parameter. bitsandbytes first copies all of it, and
 moves paged state to the device, where it is no longer paged.
+
+``load_optimizer_state`` calls ``move_to_paged_memory`` and ``AdoptedTensors.add``, and then loads inside that
+mode. ``is_placed`` means that each saved tensor is already on the kind of device that it had in training.
 """
 
 from __future__ import annotations

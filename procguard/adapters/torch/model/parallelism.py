@@ -99,6 +99,7 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
     groups = [group for module in fsdp_modules(model) for group in internals.fsdp_parameter_groups(module)]
     if not groups:
         return Parallelism(0, 1)  # tensor parallelism only: all ranks need the same batch
+    # The ranks of an FSDP mesh get different batches. Those along other mesh dimensions share a batch.
     members = max((group.mesh_info.mesh.mesh.flatten().tolist() for group in groups), key=len)
     if len(members) > 1:
         sharded = [parameter for group in groups for parameter in internals.fsdp_parameters(group)]
@@ -129,11 +130,13 @@ def ranks_share_gradients(model: nn.Module, ranks: int, step_failed: bool) -> bo
     ]
     gathered = all_gather_values((describe(model), step_failed, norms))
     descriptions, failures, all_norms = zip(*gathered, strict=True)
+    # Different models, such as pipeline stages, have no gradients to compare.
     if len(set(descriptions)) > 1:
         return True
     comparable = [norms for norms in zip(*all_norms, strict=False) if all(0 < n < torch.inf for n in norms)]
     if any(failures) or not comparable:
         return None
+    # Different batches practically never give the same norm, so two equal norms show an average.
     return any(len(set(norms)) < ranks for norms in comparable)
 
 
