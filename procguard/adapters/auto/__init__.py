@@ -70,6 +70,7 @@ class _Patches:
         """The trainer that has completed a training with these options."""
         self.mode = ModeChoice({})
         self._prepared = weakref.WeakValueDictionary[int, Any]()
+        """The trainers that these patches have given a Manager, by their IDs."""
         self._is_installed = self._has_found_trainer = False
 
     def install(self) -> None:
@@ -166,12 +167,15 @@ class _Patches:
                 if module.is_training(trainer, *args, **kwargs):
                     with self.mode.next_training() as training, tracker_scope.following(training):
                         result = module.follow(original, trainer, training, *args, **kwargs)
+                        # A training without a ``number`` has never begun its loop, and has no directory.
                         if framework == "lightning" and training is not None and training.number:
                             from procguard.adapters.auto.lightning_best_models import keep_best_models
 
                             keep_best_models(trainer, training)
                         return result
                 if framework == "transformers" or trainer.state.fn == "fit":  # not an evaluation
+                    # This training is not resumed, so experiment trackers must not continue its runs after a
+                    # restart.
                     with tracker_scope.suspended():
                         return original(trainer, *args, **kwargs)
             return original(trainer, *args, **kwargs)

@@ -2,6 +2,9 @@
 
 A *training* is one call of a trainer, and a script may make several, as in a search. Each has a number and
 its own directory. Its *identity* is the settings by which ``matching`` recognizes it after a restart.
+
+``previous`` is the number of the training that this process has run last, or 0. A difference in an
+*essential* setting, such as the model's structure, suggests another trial instead of an edit.
 """
 
 from __future__ import annotations
@@ -48,6 +51,10 @@ class Catalog:
     def __init__(self, directory: Location) -> None:
         self.directory = directory
         self._stored: dict[int, Identity | None] = {}
+        """The identities by number.
+
+        None for a training that has not recorded one, which is known by its order.
+        """
         self._last_model: weakref.ref[Any] | None = None
         self._overridden: list[str] = []
         """The essential settings that differed when the job's only training was resumed."""
@@ -83,6 +90,8 @@ class Catalog:
             if number not in self._stored:
                 self._log_new(number, previous + 1, differences(expected))
             elif number == 1:
+                # Only a second training shows that this may have been another trial, so the warning waits for
+                # one.
                 self._overridden = [name for name in differences(expected) if name in own.essential]
         stored = self._stored.get(number)
         is_exact = stored is not None and not differences(stored)

@@ -25,6 +25,7 @@ def keep_companion_files(trainer: Any, directory: Location) -> None:
     has_code = getattr(type(trainer.model), "_auto_class", None) is not None
     if not (trainer.is_world_process_zero() and (has_processor or has_code)):
         return
+    # ``KeptFiles`` labels a copy with a step. These files do not depend on one, so they always use 0.
     kept = KeptFiles(directory, COMPANION_FILES)
     try:
         if TrainerSettings.read().restart_count and kept.index_at(0) is not None:

@@ -24,12 +24,15 @@ def keep_best_models(trainer: Any, training: Training) -> None:
         best = Path(callback.best_model_path)
         kept = KeptFiles(training.directory, f"{BEST_MODEL}-{number}")
         with pause_progress("checkpoint"):
+            # If this process has trained, the callback's file is current, and replaces any earlier copy.
             index = None if training.has_trained else kept.index_at(trainer.global_step)
             if index is None and trainer.is_global_zero:
                 paths = [path for path in [best, *sorted(best.rglob("*"))] if path.is_file()]
                 names = [str(path.relative_to(best.parent)) for path in paths]
                 kept.store(best.parent, names, trainer.global_step)
             elif index is not None and not index.describes(best.parent):
+                # A copy in a bucket is downloaded to a temporary directory, which the script may read until
+                # it exits.
                 downloads = ExitStack()
                 atexit.register(downloads.close)
                 root = downloads.enter_context(kept.local_root(index))

@@ -53,7 +53,9 @@ def choose(
         # A file may have been edited, or a seed drawn. That must not cost a job its only training.
         is_same = names.isdisjoint(own.essential if is_restart and has_first_finished else [TRIAL])
     elif own.ranks != expected.ranks:
+        # Many settings are derived from the number of ranks, so only the essential ones count.
         is_same = names.isdisjoint(own.essential)
     else:
+        # Within one launch, any difference is taken for another trial.
         is_same = not is_restart and names <= set(own.adjustable) & set(expected.adjustable)
     return previous + 1 if is_same else max(stored) + 1

@@ -129,6 +129,7 @@ class ModeChoice:
         from procguard.client.membership.lone_membership import is_alone
 
         settings = TrainerSettings.read()
+        # The job must have no peer replicas, and no option that only a Manager supports.
         is_possible = is_alone(settings, None, 1) and self._options.keys() <= CHECKPOINTER_OPTIONS
         was_one_world = _was_one_world(self.directory) if self.directory else None
         if was_one_world and not is_possible:
@@ -155,6 +156,7 @@ class ModeChoice:
         if self.directory is None or self._is_training:  # a callback may train a model of its own
             yield None
             return
+        # Only the main thread can install the handlers of the stop signals.
         if threading.current_thread() is not threading.main_thread() and self._options.get(
             "stop_signals", True
         ):

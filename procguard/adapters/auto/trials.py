@@ -1,4 +1,8 @@
-"""Follows the running trial of an Optuna study, whose parameters identify its trainings."""
+"""Follows the running trial of an Optuna study, whose parameters identify its trainings.
+
+``TrainerSession`` adds the running trial to its snapshots, and uses ``digest`` to find the trial's
+checkpoints. A restarted script creates a new trial, so ``load`` reports the earlier values to it again.
+"""
 
 from __future__ import annotations
 

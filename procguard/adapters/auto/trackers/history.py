@@ -29,6 +29,7 @@ class History:
         self._first_repeatable = 0
         self._lock = threading.RLock()
         self._unmatched: dict[Hashable, list[int]] = {}
+        """For each identity, the positions of the earlier entries that the script has not repeated yet."""
         for identity in earlier:
             self._unmatched.setdefault(identity, []).append(self.length)
             self.length += 1

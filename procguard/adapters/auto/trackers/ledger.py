@@ -75,6 +75,8 @@ class Ledger:
                 self._content = _Content()
             elif not TrainerSettings.read().restart_count:
                 self._check_relaunch()
+        # A *rewind* is the command for going back, and has a new ID each time. It abandons all entries so
+        # far.
         if self._content.rewind != rewind:
             self._content.rewind = rewind
             self._content.abandoned = dict.fromkeys(self._content.abandoned)

@@ -2,6 +2,8 @@
 
 ``scope.patch`` calls each wrapper below with the job's ``Runs`` and Lightning's original method.
 ``runs.ledger`` survives restarts, and remembers the versions and files that this job has created.
+
+A *history* lists the entries that earlier processes have logged, and matches each repeat of one once.
 """
 
 from __future__ import annotations
@@ -171,6 +173,8 @@ def _save_config(
             path = absolute(os.path.join(directory, callback.config_filename))
             key = runs.ledger.next_key(f"{CONFIG} {path}")
             found = _digest(path)
+            # Lightning raises if the file exists. So replace a file whose write was interrupted, skip this
+            # job's complete file, and leave the error in place for any other.
             if runs.ledger.get(key) == BEING_WRITTEN:
                 changes = {"overwrite": True}
                 is_writing = True

@@ -2,6 +2,9 @@
 
 ``scope.patch`` calls each wrapper below with the job's ``Runs`` and MLflow's original method. A restarted
 script gets its earlier run back, by the ID in ``runs.ledger``. Metrics that the run already has are dropped.
+
+MLflow can queue metrics, and a kill loses that queue. So each metric is also appended to a file, the
+*journal*, from which the next process sends what is missing.
 """
 
 from __future__ import annotations

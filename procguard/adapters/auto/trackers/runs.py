@@ -60,6 +60,8 @@ class Runs:
 
     def is_new(self, history: History, identity: Hashable) -> bool:
         """Return whether the tracker should get this entry, and if so, count it."""
+        # A resume is repeating the hooks that began its epoch, which logged their entries before the
+        # snapshot.
         if self._training and self._training.is_repeating and history.length:
             return False
         # Around the training of a finished job, the script may evaluate something else under the same names.
@@ -91,6 +93,7 @@ class Runs:
             self.ledger.set_unfinished(False)
 
     def layout(self) -> RunsRecord:
+        """Stand in for ``save`` when a resume needs only the record's form, so that nothing is flushed."""
         return {"positions": {}, "closed": []}
 
     def save(self) -> RunsRecord:

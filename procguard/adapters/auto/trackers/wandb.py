@@ -80,6 +80,7 @@ def _allow_config_change(runs: Runs, original: Method, config: Any, *args: Any, 
     A resumed run has its earlier config, and wandb raises an error if a time or a host in it changes.
     """
     if any(config is resumed for resumed in runs.followers.get(RESUMED_CONFIGS, ())):
+        # Keep the key and the value. A third argument would be ``allow_val_change``.
         args = args[:2]
         kwargs = kwargs | {"allow_val_change": True}
     return original(config, *args, **kwargs)
@@ -125,6 +126,7 @@ class _Run:
         self._journal = runs.ledger.journal(key)
         self._is_row_open = False
         self._row = self._continue_offline(key, run) if run.offline else int(run.step)
+        """The next row of the run. Calls of ``log`` add to one row until one of them commits it."""
         lost: list[_Call] = []
         self._history = runs.history(key, self._read_journal(lost))
         self._is_continued = self._history.length > 0
