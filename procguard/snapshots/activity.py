@@ -28,6 +28,7 @@ class WriterActivity:
         self._began_at = time.monotonic()
         self._changed_at = self._began_at
         self._seen: dict[str, str | None] | None = None
+        """Each file's version at the last poll, which a write changes. None for a file outside the sample."""
 
     def has_stopped(self) -> bool:
         """Poll, and return whether no file has changed for ``timeout_s``. The first poll returns False."""
@@ -43,6 +44,7 @@ class WriterActivity:
         ):
             self._changed_at = time.monotonic()
             return False
+        # Only two polls that have both examined every file prove that none has changed.
         return idle_s > self._timeout_s and all(before.values())
 
     def pause(self) -> None:

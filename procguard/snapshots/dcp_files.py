@@ -5,6 +5,9 @@ offsets. PyTorch keeps both formats backward compatible. ProcGuard writes pickle
 
 A checkpoint has one *part* per rank, which lists *chunks* (tensor slices). A *box* is DCP's record of a
 chunk's offsets and sizes.
+
+A tensor is identified by its key and its *group*, the lowest rank that holds a slice of it, because ranks can
+save different tensors under one key. A ``TensorNode`` stands for a tensor in a part's state.
 """
 
 from __future__ import annotations
@@ -241,6 +244,7 @@ def _storage_item(key: str, offsets: _Opcodes | None, name: str, record: tuple[i
 
 @cache
 def _storage_template() -> bytes:
+    """Return the opcodes of one item, with ``%b`` for the five values that differ between chunks."""
     gap = _Opcodes(b"%b")
     index = _object("metadata", "MetadataIndex", {"fqn": gap, "offset": gap, "index": None})
     location = _object("filesystem", "_StorageInfo", {"relative_path": gap, "offset": gap, "length": gap})

@@ -113,6 +113,8 @@ def compare(
         tolerances[GRADIENTS] = LOW_PRECISION_TOLERANCE
     result = Comparison(is_whole_step=first.next_rates is not None)
     distances = list(_distances(first, repeat))
+    # A distance of 0 means equal, and NaN that the fault has made a comparison impossible. In a step that the
+    # first attempt did not finish, the fault may also have changed the numbers.
     for name, distance in distances:
         if not distance:
             result.equal.append(name)
@@ -127,6 +129,7 @@ def compare(
         excused.add(RNG)  # a logger may draw random numbers
     if any(math.isnan(distance) for _, distance in distances):  # a corrupt batch may have spoiled the step
         excused.add(DATA)
+    # A corrupt batch may also have caused the exception.
     if first.has_raised and not first.updates:
         excused.add(DATA)
     result.may_have_other_data = DATA in excused and DATA in result.different

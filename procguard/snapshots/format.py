@@ -2,6 +2,8 @@
 
 ``docs/reference/checkpoint-format.md`` specifies it. Later releases must be able to read it, so add only
 fields with defaults, or increment ``FORMAT``.
+
+A *milestone* is a checkpoint that is kept permanently.
 """
 
 from __future__ import annotations

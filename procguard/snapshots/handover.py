@@ -27,6 +27,7 @@ MARKER_BYTES_MAX = 1 << 16
 
 class Marker(msgspec.Struct, frozen=True):
     session: str
+    """The ID of one start of the workers. The names of their snapshots and staging files contain it."""
     step: int
     ranks: tuple[int, ...]
     progress: int

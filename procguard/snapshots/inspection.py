@@ -147,6 +147,7 @@ class StoredCheckpoint:
         sizes = {entry.name: entry.size for entry in self._directory.storage.entries(self._place)}
         chunks = {(part.rank, chunk.file, chunk.start): chunk for part in self.parts for chunk in part.chunks}
         is_deferred = self._directory.lacks_dcp_files(self.step)
+        # The minimum size of each file. A chunk's ``record`` is the offset and the length of its archive.
         needed = {} if is_deferred else {dcp_files.METADATA: 1, dcp_files.NON_TENSOR_FILE: 1}
         for (rank, number, _), chunk in chunks.items():
             name = dcp_files.data_file(rank, number)

@@ -2,6 +2,9 @@
 
 A file system renames a directory. A bucket cannot, so the files are written to their final place, and one
 small object commits them. Both layouts name a staged checkpoint ``STEP-SNAPSHOT`` in ``STAGING``.
+
+A writer calls ``begin`` and ``new_file`` for its files. The writer that finds all ranks' files there calls
+``commit``.
 """
 
 from __future__ import annotations
@@ -299,6 +302,7 @@ class CommitLayout:
                 continue
             with suppress(OSError):
                 commits = [name for name in names if name.startswith(entry_name)]  # also those set aside
+                # If a commit names these files, they stay, and only their markers are deleted.
                 if any(place.encode() in self._storage.read(commit, _COMMIT_BYTES_MAX) for commit in commits):
                     if is_expired and entry_name in names:
                         continue  # another writer is deleting it

@@ -20,9 +20,7 @@ GAP_STEPS = 1000
 
 
 class OutlierRuns:
-    """Writes the outliers that one rank sees to that file, at most once in ``GAP_STEPS
-    10`` steps.
-    """
+    """Writes the outliers that one rank sees to ``FILE``, at most once in ``GAP_STEPS // 10`` steps."""
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage

@@ -23,6 +23,7 @@ _HAS_BITS = {
     for _, bits in _EXPONENTS.values()
     for mask in divmod(bits, 256)
 }
+"""For each mask, a table for ``bytes.translate`` that gives 1 for the bytes that have all of its bits."""
 
 
 class Merits(NamedTuple):
@@ -40,7 +41,7 @@ def expired(
     """Return the steps to delete. ``steps`` are in descending order.
 
     The last checkpoint with finite weights stays. Tensors are counted, because a mask may always be infinite.
-    So does the last one up to the step ``trusted_until``.
+    So does the last one up to the step ``trusted_until``, at which gradient outliers began (-1 for none).
     """
     if len(steps) <= keep:
         return []

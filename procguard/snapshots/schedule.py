@@ -97,6 +97,10 @@ class Schedule:
         self._snapshot_every = snapshot_every
         self._checkpoint_every = checkpoint_every
         self._unallocated = set(buffers)
+        """The buffers that this process has not filled yet.
+
+        Each gets an early snapshot, whatever the cost.
+        """
         self._buffer_being_saved: int | None = None
         self._spare = spare
         self._has_mirrors = False
@@ -171,12 +175,14 @@ class Schedule:
                     self.buffers = [buffer for buffer in self.buffers if buffer not in self._unallocated]
                     self._unallocated.clear()
             else:
+                # This buffer has no valid snapshot, so it is overwritten first.
                 self.buffers.insert(0, last.copy_to)
             if last.write_checkpoint:
                 self._buffer_being_saved = None
                 self.request_checkpoint()
         if not agreed.is_writing:
             self._buffer_being_saved = None
+        # Mirroring had added one buffer, which is no longer needed.
         if drop_mirrors and buffer_to_release is None and (extra := self.next_buffer()) is not None:
             buffer_to_release = extra
             self.buffers.remove(extra)

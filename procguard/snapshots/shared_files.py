@@ -6,6 +6,9 @@ first checkpoint after a restart.
 
 A rank and its launcher may stage one part concurrently, and group its chunks differently. A file is therefore
 named after its chunks, so that files with equal names have equal contents.
+
+A *part* is what one rank saves, and a *chunk* is one tensor or shard in it. A frozen chunk keeps its random
+*content ID* while the worker can prove that it is unchanged.
 """
 
 from __future__ import annotations
@@ -97,6 +100,7 @@ class SharedFiles:
                 number = _number_of(earlier)
                 link = self._staged / data_file(self._rank, number)
                 os.link(path, link)
+                # The path may have been replaced since the comparison.
                 if os.path.samestat(status, link.stat()):
                     for chunk, found in equal:
                         self._record(chunk, replace(found, file=number))
@@ -166,5 +170,6 @@ def _is_untouched(path: Path, chunks: Sequence[Chunk], index: Path) -> bool:
 
 
 def _number_of(chunks: Sequence[Chunk]) -> int:
+    """Return the number of the file for these chunks. It is never 0, which is the rank's main file."""
     keys = ascii([chunk.key for chunk in chunks]).encode()
     return 1 + int.from_bytes(hashlib.sha256(keys).digest()[:6], "big")

@@ -249,6 +249,8 @@ class Snapshot(NamedTuple):
         """Write a full checkpoint from this node alone. Returns False if other nodes' shards are needed."""
         if not self.is_whole:
             return False
+        # These parts also get the *spare* chunks that other nodes would write. So they need a name of their
+        # own, to be staged apart from the regular parts.
         name = f"{self.name}-from-{min(self.by_rank)}"
         done = False
         for sealed in self.by_rank.values():

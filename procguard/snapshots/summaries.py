@@ -7,6 +7,8 @@ A *box* is a rectangular slice. Its weight is a product with one factor per dime
 hash(start)``, so the terms at the common edge of two adjacent boxes cancel. Each rank adds the weights of its
 chunks, and the lowest rank that shares a tensor subtracts the weight of the whole. These *balances* add up to
 0 in a complete checkpoint.
+
+A tensor's ``group`` is that lowest rank. For its other ranks, the tensor is *foreign*.
 """
 
 from __future__ import annotations

@@ -44,6 +44,8 @@ def free_space(directory: CheckpointDirectory, part: Part, *, is_only_write: boo
     def writing() -> set[str]:
         return running_sessions(path) | {marker.session for marker in markers(directory).values()}
 
+    # A *session* is one start of a replica's workers. A running replica of an earlier release has the session
+    # "", and may own any of the files.
     def is_dead(name: str) -> bool:
         return session_of(name) != own and writing().isdisjoint((session_of(name), ""))
 

@@ -1,4 +1,8 @@
-"""Deletes expired checkpoints and leftover staging files, and sets unwanted checkpoints aside."""
+"""Deletes expired checkpoints and leftover staging files, and sets unwanted checkpoints aside.
+
+Writers put their files into ``STAGING``, under names of the form ``STEP-SNAPSHOT``, until the checkpoint is
+complete and *published*. A bucket (``CommitLayout``) publishes by creating an object that names the files.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +72,8 @@ class PruningDirectory(DirectoryReader):
             # The writer of the later step may have deleted these files just before they were committed.
             self._layout.delete(published)
         else:
+            # Gradient outliers may have harmed the weights, so keep a checkpoint from before they began.
+            # ``merits`` has the other reasons to keep an old checkpoint.
             first_outlier, _ = latest_run(self.storage) or (-1, -1)
             for step in retention.expired(steps[len(later) :], keep, cache(self.merits), first_outlier):
                 self._layout.delete(step)

@@ -101,6 +101,7 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
         if isinstance(self._layout, CommitLayout) and not (
             part.step in self.steps() and self.place_of(part.step) == staged
         ):
+            # ``remove_staged`` finds the files through the marker that ``begin`` writes.
             self._layout.begin(part.step, part.snapshot)
             self.remove_staged(part.step + 1)
 
@@ -136,6 +137,7 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
         manifest.number = 1 + next((self.number_of(step) for step in steps if step < part.step), 0)
         with self._layout.new_file(part.step, part.snapshot, MANIFEST) as file:
             file.write(encode_manifest(manifest))
+        # ``steps`` lists all checkpoints, newest first. ``has_step_or_later`` counts only this job's.
         if steps and steps[0] >= part.step:
             if self.has_step_or_later(part.step):
                 return True
@@ -171,10 +173,13 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
                 if by_rank[rank].has_non_finite:
                     content = self._index(staged, rank)
                     non_finite.update(msgspec.json.decode(content, type=resolved(_NonFinite)).non_finite)
+        # The short summaries at the ends of the indexes usually prove the coverage. Only otherwise are all
+        # indexes decoded.
         if not summaries.proves_complete(by_rank, part_of) and (
             key := missing_tensor([*map(part_of, ranks)])
         ):
             raise CheckpointError(f"the ranks hold only part of {key!r}; give all ranks the same state keys")
+        # A mask may always be infinite, so warn only if the previous checkpoint had fewer such tensors.
         if non_finite and len(non_finite) > sum(
             self.merits(newest).non_finite for newest in self.steps()[:1]
         ):

@@ -54,6 +54,7 @@ class DirectoryReader:
         self.job = job
         self.storage = storage_at(path)
         self._milestones: dict[int, retention.Merits] = {}
+        """Caches the *milestones*, which ``keep_every`` keeps permanently, so that each is read only once."""
         self._layout: RenameLayout | CommitLayout
         if isinstance(self.storage, BucketStorage):
             self._layout = CommitLayout(self.storage)
@@ -139,6 +140,7 @@ class DirectoryReader:
 
     def _index(self, place: str, rank: int, crc32: int | None = None) -> bytes:
         with self.open(place, index_file(rank)) as read:
+            # A byte at this offset means that the file exceeds the limit.
             if read(memoryview(bytearray(1)), INDEX_BYTES_MAX):
                 raise Damaged(f"{index_file(rank)} is larger than {INDEX_BYTES_MAX >> 30} GiB")
             if crc32 is not None:  # an index holds the user's values and can be large, so verify it first

@@ -2,6 +2,9 @@
 
 A launch resumes from the newest checkpoint, so that one is set aside last. An interrupted rewind therefore
 never makes a training resume from a step between the two.
+
+To *set aside* is to rename, so that no job reads or deletes the file. A *training* is one of a script's calls
+of a trainer, and has its own directory.
 """
 
 from __future__ import annotations
@@ -60,7 +63,10 @@ def latest_rewind(job: Storage) -> str:
 
 
 def _records_after(storage: Storage, step: int) -> list[str]:
-    """Return the small files that describe how the abandoned steps went."""
+    """Return the small files that describe how the abandoned steps went.
+
+    They list the kept best models, and record the step at which the script stopped early, and the latest NaN.
+    """
     names = [name for name in storage.names() if name.startswith(BEST_MODEL) and name.endswith(".json")]
     with suppress(FileNotFoundError):
         if storage.read(ENDED_FILE, BYTES_MAX) != str(step).encode():

@@ -2,6 +2,9 @@
 
 A *part* consists of data files with *chunks* (tensor slices), and an index that lists them. The index is
 written last, so its presence shows that the part is complete. ``publishing`` then commits all parts together.
+
+A *spare* chunk is a copy of one that another node writes. A chunk's ``start`` is first its offset in the
+snapshot's memory, and in the written index its offset in the data file.
 """
 
 from __future__ import annotations
@@ -60,6 +63,7 @@ class StagingDirectory(DirectoryReader):
         new_file = partial(self._layout.new_file, part.step, part.snapshot)
         non_finite: set[str] = set()
 
+        # Retention keeps the last checkpoint with finite weights, so look for NaN while writing.
         def scanned(chunk: Chunk) -> Iterable[bytes | memoryview]:
             if not chunk.key.startswith("model."):
                 return read(chunk)
@@ -97,7 +101,11 @@ class StagingDirectory(DirectoryReader):
     def _stage_shared(
         self, part: Part, read: ReadChunk, non_finite: set[str]
     ) -> dict[tuple[int, int], Chunk]:
-        """Put frozen parameters into files of their own, unless the storage has no hard links."""
+        """Put frozen parameters into files of their own, unless the storage has no hard links.
+
+        The next checkpoint can then link those files instead of writing them. Returns the stored chunks by
+        their start and length in the snapshot.
+        """
         if not isinstance(self.storage, LocalStorage):
             return {}
         root = self.storage.path

@@ -1,4 +1,8 @@
-"""Plans the file that ``LightningModule.load_from_checkpoint`` loads. It holds no optimizer state."""
+"""Plans the file that ``LightningModule.load_from_checkpoint`` loads. It holds no optimizer state.
+
+PyTorch is not imported, so ``dcp_files`` builds the ``torch.save`` archive. The job has recorded its
+hyperparameters as such an archive, whose pickle is extended with the weights without being loaded.
+"""
 
 from __future__ import annotations
 
@@ -117,6 +121,11 @@ class _Converter:
         return {key: self._convert(item) for key, item in value.items()}
 
     def _convert_record(self, record: dict[str, Any]) -> Any:
+        """Convert a dictionary that stands for another value.
+
+        ``TYPE_KEY`` names the type of an encoded value. ``SAME_KEY`` has the path of a value that a hook has
+        left unchanged, and that is stored only with the model.
+        """
         kind = record.get(TYPE_KEY)
         if (key := record.get(SAME_KEY, "").removeprefix(_WEIGHT_PATH)) in self.weights:
             return self._convert(self.weights[key])

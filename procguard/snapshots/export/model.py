@@ -1,4 +1,9 @@
-"""Finds the tensors and the description of a checkpoint's model."""
+"""Finds the tensors and the description of a checkpoint's model.
+
+A checkpoint has one *part* per rank. In its ``skeleton``, a ``TensorNode`` stands for each tensor, whose
+*chunks* (slices) may be in any part. The *engines* ZeRO 3 and FSDP1 save only flat shards, so the job's
+``Description`` records where each weight lies in them.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +51,7 @@ class StoredModel:
         if _engine_shards(self.state):
             self._add_flat_tensors()
             return
+        # Unless the ranks are pipeline stages, the first part names all weights.
         is_one_model = parts[0].is_symmetric or ENGINE_KEY in self.state.get("state", ())
         for part in parts[:1] if is_one_model else parts:
             for key, node in skeleton(part)["model"].items():

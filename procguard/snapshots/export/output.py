@@ -1,4 +1,8 @@
-"""Writes an export under a temporary name first, so that a failed one leaves nothing behind."""
+"""Writes an export under a temporary name first, so that a failed one leaves nothing behind.
+
+``Export.files`` maps each name to the function that writes it. A format that is a single file has only the
+name ``ONLY_FILE``.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ def write_export(
 
     if output.is_dir():
         _reject_other_kind(export, output)
+    # Open the files now, because a running job may delete the checkpoint during the export.
     checkpoint.hold_files(chunk for tensor in export.tensors for chunk in tensor.chunks)
     with _temporary_directory(output if output.is_dir() else output.parent) as temporary:
         if ONLY_FILE not in export.files:
@@ -86,6 +91,7 @@ def _new_path(root: Path, name: str) -> Path:
 
 
 def _copy_companion_files(training: Location, target: Path) -> None:
+    """Copy the tokenizer and the model's custom code, which the job has kept under the step 0."""
     kept = KeptFiles(training, COMPANION_FILES)
     if (index := kept.index_at(0)) is not None:
         with kept.local_root(index) as root:

@@ -60,6 +60,7 @@ def adapter_of(name: str, adapters: Collection[str]) -> str | None:
 
 
 def _is_unfrozen(tensor: Tensor) -> bool:
+    """Return whether a weight needed gradients. The flat shards of ZeRO 3 and FSDP1 do not record that."""
     return tensor.flat_start is None and not all(chunk.is_frozen for _, chunk in tensor.chunks)
 
 
@@ -87,11 +88,14 @@ def _weights_of(
     if not weights:
         raise UsageError(f"the model has no weights of an adapter named {adapter!r}; choose another --format")
     trains_biases = settings.get("bias", "none") != "none"
+    # Add the weights outside of the adapter that training may have changed. ``original_module`` is peft's
+    # untrained copy of a module in ``modules_to_save``.
     base_weights = set(model.base_weights)
     for name, tensor in tensors.items():
         may_differ = name in base_weights or (trains_biases and name.endswith(".bias"))
         if may_differ and adapter_of(name, model.adapters) is None and ".original_module." not in name:
             weights.setdefault(name, tensor)
+    # An *injected* adapter has no ``PeftModel`` around it, so its names lack the prefix that peft expects.
     prefix = WRAPPER_PREFIX if model.is_injected else ""
     return {prefix + name: tensor for name, tensor in weights.items()}
 

@@ -61,6 +61,7 @@ class Tensor(NamedTuple):
 
     @property
     def content(self) -> object:
+        """A value that is equal for tensors with the same stored bytes, without reading them."""
         return (
             self.dtype,
             self.shape,
@@ -83,6 +84,7 @@ def read_tensor(checkpoint: StoredCheckpoint, tensor: Tensor) -> Iterator[memory
         yield from _read_flat(checkpoint, tensor, tensor.flat_start * tensor.item_bytes)
         return
     chunks = sorted(tensor.chunks, key=lambda held: held[1].offsets)
+    # Chunks that split only the first dimension follow each other, so they need no buffer.
     if all(list(chunk.sizes[1:]) == tensor.shape[1:] for _, chunk in chunks):
         for rank, chunk in chunks:
             yield from checkpoint.read(rank, chunk)
@@ -96,6 +98,7 @@ def read_tensor(checkpoint: StoredCheckpoint, tensor: Tensor) -> Iterator[memory
 
 
 def _read_masked(checkpoint: StoredCheckpoint, tensor: Tensor, mask: Tensor) -> memoryview:
+    """Zero the pruned elements without NumPy, with one AND of large integers per byte of an element."""
     values = bytearray().join(map(bytes, read_tensor(checkpoint, tensor)))
     factors = b"".join(map(bytes, read_tensor(checkpoint, mask)))
     # The last byte of a floating-point number holds its exponent, so it tells one from zero.

@@ -3,6 +3,10 @@
 A *mirror* is a copy of a snapshot in another node's memory. The service runs in the launcher's snapshot
 server, which does the copying. A *slot* is a snapshot's shared memory, and a *session* is one start of the
 trainers.
+
+After each start, a node's first rank calls ``held``, ``listen`` and ``pair``, and then every rank calls
+``open``. ``copy`` and ``poll`` follow for each mirrored snapshot. ``reserved_bytes`` is the free memory that
+this node's trainers will need again, which incoming mirrors must leave alone.
 """
 
 from __future__ import annotations

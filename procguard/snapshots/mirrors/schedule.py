@@ -50,6 +50,7 @@ class Pace:
         self._quiet: deque[float] = deque(maxlen=QUIET_STEPS)
         self._copies: deque[_Copy] = deque(maxlen=COPIES)
         self._overlapping: list[float] | None = None
+        """The durations of the steps since the current copy began, or None between copies."""
         self._since_quiet = 0
         self._is_first = True
         self._began_at = -inf
@@ -88,6 +89,8 @@ class Pace:
         if now < self._retry_at:
             return False
         copies = [*self._copies]
+        # The budget grows with the time since the last copy began, so an expensive copy only has to wait
+        # longer.
         budget_s = self._overhead * (now - self._began_at)
         if self._overlapping and not self._is_first:
             copies.append(_Copy(len(self._overlapping), sum(self._overlapping), last_copy_s))
@@ -98,6 +101,7 @@ class Pace:
         # copies are worth less, so doubts about their cost are settled in favor of training.
         fits = median_low(copy.steps for copy in copies) == 1
         interval = REMEASURE_EVERY if fits and len(self._quiet) >= QUIET_STEPS_MIN else 1
+        # Skip a copy, to measure a quiet step.
         if self._since_quiet >= interval or not self._quiet:
             return False
         quiet_s = median_low(self._quiet)

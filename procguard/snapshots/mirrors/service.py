@@ -3,6 +3,8 @@
 It sends this node's snapshots, holds another node's, and watches the next node. The watches form a ring,
 along which the news of a lost node reaches all survivors even if their trainers are blocked in a collective
 and the lighthouse was lost too.
+
+``link`` sends the trainers' requests, and ``transfer`` defines the protocol between nodes.
 """
 
 from __future__ import annotations
@@ -125,6 +127,7 @@ class MirrorService:
             if hmac.compare_digest(transfer.read(connection, transfer.TOKEN_BYTES), self._token.encode()):
                 hello = transfer.receive(connection, Hello)
                 session = self._session
+                # A peer without a rank is this node's watcher. Any other sends that rank's snapshots.
                 if hello.rank is None:
                     self._send_heartbeats(connection, hello.session)
                 elif session is not None and session.name == hello.session:

@@ -99,6 +99,7 @@ class MirrorStore:
             with mirrors.lock:
                 if mirrors.connection is not connection:
                     return
+                # ``offer.keep`` is the newest snapshot that all ranks have mirrored, so use the other slot.
                 first, second = mirrors.slots
                 kept = first.read_sealed()
                 slot = second if kept and kept.metadata.part.snapshot == offer.keep else first
@@ -113,6 +114,7 @@ class MirrorStore:
         except MemoryError as error:
             return Reply(str(error), lacks_memory=True)
         slot.clear()
+        # An empty reply accepts the offer. The data, the index and their checksum follow.
         transfer.send(connection, Reply())
         buffer = memoryview(bytearray(min(PIECE_BYTES, offer.data_bytes)))
         crc32 = 0

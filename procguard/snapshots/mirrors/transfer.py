@@ -192,6 +192,7 @@ def _compact(index: Index) -> tuple[Index, list[Chunk]]:
     The mirror omits the chunks that another node would write, and those that its holder has anyway.
     """
     needed = [chunk for chunk in index.part.chunks if not (chunk.is_spare or chunk.is_on_every_node)]
+    # Nearby chunks merge into one ``[start, end]`` span. ``shift`` counts the omitted bytes before a span.
     spans: list[list[int]] = []
     moved = {}
     shift = 0

@@ -67,6 +67,7 @@ class SnapshotClient:
         self.retries_nan = greeting.retries_nan
         self._can_restart = greeting.restarts
         self._obstacles = SimpleQueue[str]()
+        """The server's answers to ``request_restart``, which the listening thread passes on."""
 
     def slots(self, directory: Location, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
         """Return the slots of each rank on this node.
@@ -181,6 +182,8 @@ def announce_directory(directory: Location, superseded: Sequence[Location] = ())
         return
     with suppress(OSError), closing(SnapshotClient(path)) as client:
         client.announce_directory(directory, superseded)
+        # The server writes the directory's name to ``report``, and the launcher answers by creating
+        # ``ready``.
         if isinstance(report := DIRECTORY_REPORT.read(os.environ), Path):
             ready = report.with_suffix(messages.READY_SUFFIX)
             deadline = time.monotonic() + STALL_S

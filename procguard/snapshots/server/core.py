@@ -5,6 +5,9 @@ and to the ``writer``, which saves it to disk.
 
 A malformed message or a bug is logged, and never affects the snapshots that the server holds. If it prevents
 the reply to a ``Request``, the server closes the connection, so that the worker fails instead of waiting.
+
+``messages`` describes the protocol and each field. A script can run several *trainings*, each with its own
+directory, and the launcher counts their steps together.
 """
 
 from __future__ import annotations
@@ -157,6 +160,7 @@ class SnapshotServer:
             self._writer.begin_final_write()
             return
         self._store.record_restart()
+        # Otherwise, the workers would take the coming SIGTERM for a preemption, and try to save a checkpoint.
         for connection in tuple(self._connections):
             with suppress(OSError):
                 messages.send(connection, ServerUpdate(restart=True))

@@ -52,6 +52,7 @@ class SnapshotStore:
         count = ranks * SLOTS_PER_RANK
         with self._lock:
             self._in_use.add(path)
+            # A request for no ranks only announces the directory.
             if ranks:
                 self._abandoned.discard(path)
             if path not in self._slots:
@@ -127,6 +128,8 @@ class SnapshotStore:
     def set_trust(self, *, is_trusted: bool) -> bool:
         """Decide whether to keep using a snapshot that was loaded, but led to no step. Return if one was."""
         with self._lock:
+            # ``resumes`` counts the loads since the last step. At ``RESUMES_MAX``, a resume prefers older
+            # state.
             resumed = [slot for slots in self._slots.values() for slot in slots if slot.resumes]
             for slot in resumed:
                 slot.resumes = 1 if is_trusted else RESUMES_MAX
@@ -161,6 +164,7 @@ class SnapshotStore:
             if path not in self._in_use:
                 for slot in self._slots[path]:
                     slot.release()
+                # Expecting no ranks frees the mirrors.
                 self._mirrors[path].store.expect(())
 
     def close(self) -> None:

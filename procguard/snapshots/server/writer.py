@@ -127,7 +127,11 @@ class SnapshotWriter:
         self._finished_steps[path] = step
 
     def record_early_exit(self, path: Location) -> None:
-        """Have the final write delete ``ENDED_FILE``, unless ``record_success`` follows."""
+        """Have the final write delete ``ENDED_FILE``, unless ``record_success`` follows.
+
+        Rank 0 writes that file when the script has run to its end after stopping early. The record is valid
+        only if all other ranks succeed too.
+        """
         self._unconfirmed_ends.add(path)
 
     def record_success(self) -> None:
@@ -332,6 +336,8 @@ class SnapshotWriter:
             _await_writers(directory, GRACE_S, on_progress, is_saved)
             return is_saved()
 
+        # The last resort, if this node has the whole model. The other ranks' own state, such as their RNG
+        # state, is then lost.
         def write_alone() -> bool:
             newest = self._store.snapshots(directory.path)[:1]
             if not (newest and newest[0].is_whole):

@@ -86,6 +86,8 @@ class LocalStorage:
         """Like ``create``, but in the blocks of the existing file ``reserve``, which gets a second name.
 
         The rest of that file is filled with spaces.
+
+        This lets a caller create a file on a full disk.
         """
         with opened(self.path / reserve, os.O_WRONLY) as descriptor:
             write_all(descriptor, content.ljust(os.fstat(descriptor).st_size))
