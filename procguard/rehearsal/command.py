@@ -68,6 +68,7 @@ class Rehearsal:
         self._real_directory = launches.real_directory(line, os.environ)
         self._shown_at = time.monotonic()
         parent = line.options["log_dir"] or "."
+        # ``{out}`` stands for a directory inside each run, and the real job's directory must stay untouched.
         if launches.OUT in parent or (self._real_directory and is_inside(parent, self._real_directory)):
             parent = tempfile.gettempdir()
         try:
@@ -81,6 +82,7 @@ class Rehearsal:
         by_rank = reference.by_rank()
         if not by_rank:
             raise Inconclusive(NO_UPDATE)
+        # The faults are planned by update, so they hit a rank that makes all of the job's updates.
         victim = max(by_rank, key=lambda rank: (len(by_rank[rank]), rank))
         updates = by_rank[victim]
         epochs = len(epochs_of(updates))

@@ -81,6 +81,8 @@ def _first_difference_of(
         ]
         # Behind a prefetcher, the last batch that was loaded may be one that the resume has skipped.
         is_doubtful = differing == [BATCHES] and update is resumed
+        # If the weights are reproducible, they alone decide. The other aspects then only explain a
+        # difference.
         if WEIGHTS in differing or (differing and WEIGHTS not in aspects and not is_doubtful):
             return Difference(update.number, rank, differing)
     return None

@@ -1,6 +1,8 @@
 """Compares the output files of the run that had faults with those of the references.
 
 A *reference* is a rehearsal's run without faults. A difference counts only where the references agree.
+
+With one reference, ``first`` and ``second`` are the same run.
 """
 
 from __future__ import annotations
@@ -69,6 +71,7 @@ def _lost_line(first: Output, second: Output, actual: Output) -> str:
     """
     remaining = iter(actual.lines)
     for line, repeated in zip(first.lines, second.lines, strict=False):
+        # ``in`` consumes the iterator up to the match, which enforces the order.
         if line == repeated and line not in remaining:
             known = set(first.lines)
             new = next((other for other in actual.lines if other not in known), None)

@@ -18,7 +18,9 @@ from procguard.rehearsal.directory import RunDirectory
 from procguard.rehearsal.probe.fence import is_inside
 
 OUT = "{out}"
+"""The user writes this in the script's arguments, and each run replaces it with its own output directory."""
 STARTUP_DIRECTORY = Path(__file__).with_name("probe") / "startup"
+"""Its ``sitecustomize`` module loads the code that records a worker's updates and injects the faults."""
 _REPLACED_OPTIONS = frozenset(
     ["rehearse", "checkpoint-dir", "log-dir", "max-restarts", "stalled-restarts", "on-agent-death"]
 )
@@ -85,6 +87,7 @@ def launcher_arguments(line: CommandLine, directory: RunDirectory, faults: int) 
     if faults:
         words.append(f"--checkpoint-dir={directory.checkpoints}")
     else:
+        # A run without faults is the reference, and must show how the script trains without these features.
         dropped |= {"auto-prepare", "warm-restart", "preload"}
     for option in OPTIONS:
         is_of_real_job = option.group in (NODES, MONITORING) and option.name not in _NODE_CHECKS

@@ -1,4 +1,8 @@
-"""Finds each update's place in the job from its weights, without trusting any counter of the script."""
+"""Finds each update's place in the job from its weights, without trusting any counter of the script.
+
+An *update* is one optimizer step. Its ``before`` and ``after`` are checksums of the weights. The *reference*
+is the rehearsal's run without faults.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +50,8 @@ class Numbering:
         if candidates:
             update.number = max(candidates, key=similarity).number
         elif self._reached and not self.last:
+            # A restarted process has begun with weights that the job never had, so its place can only be
+            # assumed.
             update.is_lost = True
             update.number = self._reached + 1
         else:
@@ -55,5 +61,6 @@ class Numbering:
 
 def first_resumed(updates: Sequence[Update]) -> Update:
     """Return the update with which a restarted process has continued the job."""
+    # From that update on, the numbers are consecutive, so all have the same offset as the last one.
     offset = updates[-1].number - len(updates)
     return next(update for count, update in enumerate(updates, 1) if update.number - count == offset)

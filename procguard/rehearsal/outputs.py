@@ -1,4 +1,9 @@
-"""Reads a run's output files into a form that does not depend on the run's time or directory."""
+"""Reads a run's output files into a form that does not depend on the run's time or directory.
+
+A rehearsal compares these files between runs. Values and lines that look like times are set apart, and a file
+that consists mostly of times is a *log*, which is not compared. A value that begins with ``CHECKSUM`` stands
+for a tensor or for raw bytes.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +64,7 @@ def _read_text(text: str) -> Output:
     lines = text.splitlines()
     times = [line for line in lines if _TIME_VALUE.search(line) or _TIME_NAME.search(line)]
     if times:
+        # A first line that names a time without a value is a table's header, so every row has a time.
         has_time_column = times[0] == lines[0] and not re.search(r"[:=]|\s\d", lines[0])
         if has_time_column or 2 * len(times) > len(lines):
             return Output(is_log=True)

@@ -2,6 +2,9 @@
 
 An *update* is one optimizer step of the run without faults. The plan has a kill early in the job, two kills
 around the end of an epoch if there is one, and a late preemption.
+
+A ``Fault`` takes its kind, the update after which it happens, the update after which the last snapshot is
+taken, and its epoch.
 """
 
 from __future__ import annotations
@@ -35,6 +38,8 @@ def plan_faults(updates: Sequence[Update]) -> list[Fault]:
         return bisect_right(first_updates, update) if len(epochs) > 1 else 0
 
     def inside_an_epoch(allowed: range, share: float, other_than: int) -> int:
+        """Choose an update near ``share`` of the job, if possible outside of the epoch ``other_than``."""
+
         def drawbacks(update: int) -> tuple[bool, bool, bool, float]:
             is_at_end = not last_updates.isdisjoint((update, update + 1))  # a stop can take a step
             is_periodic = gcd(update, USUAL_PERIODS) > 1
@@ -42,12 +47,15 @@ def plan_faults(updates: Sequence[Update]) -> list[Fault]:
 
         return min(allowed, key=drawbacks)
 
+    # These bounds leave room for the first kill before the epoch's end, and for the preemption after it.
     ends = [epoch[-1] for epoch in epochs if 4 <= epoch[-1] <= total - 3]
     middle = min(ends, key=lambda end: abs(end - 0.6 * total), default=total // 2)
     # A job's first resume goes back one more step, to compare a whole one.
     resumed = inside_an_epoch(range(1, middle - 2), 0.3, epoch_of(middle))
     faults = [Fault(FaultKind.KILL, resumed + 2, resumed + 1, epoch_of(resumed))]
     if ends:
+        # Both kills follow the same update. The first resume repeats the epoch's end, and the second begins
+        # with the next epoch.
         faults.append(Fault(FaultKind.EPOCH_END, middle + 1, middle - 1, epoch_of(middle)))
         faults.append(Fault(FaultKind.EPOCH_START, middle + 1, middle, epoch_of(middle + 1)))
     stopped = inside_an_epoch(range(middle + 2, max(middle + 3, total - 2)), 0.75, epoch_of(middle))

@@ -73,6 +73,8 @@ class Runner:
             if exit_code is not None:
                 run.exit_code = exit_code
                 return
+            # A worker injects a kill itself. For a preemption, it only records the fault and waits for this
+            # SIGTERM.
             injected = self._instructions.faults[: run.faults]
             if injected and injected[-1].kind is FaultKind.PREEMPTION and not self._was_preempted:
                 self._was_preempted = True

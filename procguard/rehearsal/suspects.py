@@ -2,6 +2,9 @@
 
 A rehearsal records the variables at each optimizer update, in a run with faults and in a *reference* without.
 A variable that returns to its initial value at a resume is probably missing from the saved state.
+
+An update lists only the variables that have changed, with an empty value for one that is gone.
+``run.by_rank(n)`` returns the updates of the attempt after ``n`` faults.
 """
 
 from __future__ import annotations
@@ -103,6 +106,7 @@ def _without_members(suspects: Sequence[Suspect]) -> list[Suspect]:
     for suspect in suspects:
         if not suspect.label.startswith(prefixes):
             kept.append(suspect)
+            # A label is an expression in backticks, followed by its file in parentheses.
             path = suspect.label.rpartition("` (")[0]
             prefixes += (f"{path}.", f"{path}[")
     return kept

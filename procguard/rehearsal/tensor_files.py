@@ -141,6 +141,8 @@ def _tensor_checksum(archive: zipfile.ZipFile, root: str, tensor: _Inert) -> int
     if not prod(shape):
         checksum = 0
     elif kind.__name__ == "UntypedStorage" or (is_dense and prod(shape) == elements):
+        # The ZIP file already has a checksum of the whole storage. An untyped one does not reveal its item
+        # size.
         checksum = member.CRC
     else:
         import torch

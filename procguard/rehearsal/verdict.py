@@ -62,6 +62,10 @@ class Verdict:
         self._faults = faults[: run.faults]
         self._auto_prepare = auto_prepare
         self._aspects = comparison.reproducible_aspects(references)
+        """What the references agree in, such as the weights or the batches.
+
+        Only these *aspects* are compared.
+        """
         self._snapshots = [
             update for attempt in run.attempts for update in attempt.updates if update.snapshot_bytes
         ]
@@ -97,6 +101,8 @@ class Verdict:
                 if BATCHES in difference.aspects:
                     self._add("", OTHER_BATCH)
             else:
+                # A difference without aspects means that the resume began with weights that the job never
+                # had.
                 self._report_lost_weights(heading, difference.rank, count)
             if difference is not None:
                 for later in self._faults[count:]:
@@ -105,6 +111,7 @@ class Verdict:
         return True
 
     def _resumed_step(self, faults: int) -> int | None:
+        """Return the step resumed after that many faults: 0 for a fresh start, None if no update followed."""
         by_rank = self._run.by_rank(faults).values()
         return max((first_resumed(updates).number - 1 for updates in by_rank), default=None)
 
@@ -171,6 +178,7 @@ class Verdict:
     def _report(self, heading: str, text: str, faults: int) -> None:
         self.outcome = Outcome.DIFFERS
         self._add(heading, text)
+        # *Suspects* are the script's variables that differ from the reference at a resume.
         suspects = find_suspects(self._references, self._run, faults)
         for suspect in suspects[:NAMES_MAX]:
             self._add("", str(suspect))

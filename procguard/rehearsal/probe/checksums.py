@@ -29,6 +29,7 @@ def full_checksum(tensors: Iterable[Any]) -> int:
 
 
 def sampled_checksum(tensors: Iterable[Any]) -> int:
+    """Return a checksum of evenly spaced elements. The stride is odd, so that it varies the column."""
     samples = [
         tensor.reshape(-1)[:: tensor.numel() // SAMPLE_ELEMENTS | 1].cpu() for tensor in _plain(tensors)
     ]

@@ -73,6 +73,7 @@ class Fence:
         if "__pycache__" in path or is_inside(path, self._run_directory):
             return
         for directory in self._protected:
+            # Deleting or renaming a parent changes the directory too.
             if is_inside(path, directory) or is_inside(directory, os.path.realpath(path)):
                 raise UsageError(
                     f"the script changes {path!r}, and with it the real job's checkpoint directory "

@@ -2,6 +2,10 @@
 
 A rehearsal compares a run with faults to this reference, which must show how the script trains without
 ProcGuard. ``hooks`` therefore replaces ``Checkpointer`` with this class, which has the same interface.
+
+A script may compute with ``step``, so it must count as the real class does: with loaders, one step for each
+batch that an optimizer update follows. ``hooks`` also sets ``passes``, which records where epochs begin, and
+``fence``, which rejects writes to the real job's directory.
 """
 
 from __future__ import annotations

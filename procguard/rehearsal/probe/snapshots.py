@@ -50,6 +50,7 @@ class SnapshotSteering:
         def vote(schedule: Any, *args: Any, **kwargs: Any) -> Any:
             own = original(schedule, *args, **kwargs)
             fault = self._tracer.fault
+            # A script that sets ``snapshot_every`` keeps its own schedule.
             if fault is None or schedule._snapshot_every is not None:
                 return own
             # A Trainer votes before its update.

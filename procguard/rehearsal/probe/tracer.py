@@ -1,4 +1,8 @@
-"""Records each optimizer update of one process, and injects the next fault."""
+"""Records each optimizer update of one process, and injects the next fault.
+
+Each injected fault leaves a file in the run's directory, so a restarted worker knows which one is next. For a
+preemption, that file also makes ``runner`` send SIGTERM to the launcher.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +90,7 @@ class Tracer:
         if _is_initializing_state():
             return
         rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
+        # The 0 stands for the checksum of the new weights. An inner optimizer's step replaces this record.
         self._begun = Update(_weights(optimizer), 0, self._passes.batch, zlib.crc32(str(rates).encode()))
         self._variables = describe_variables()
 
@@ -95,6 +100,7 @@ class Tracer:
         self._begun = None
         update.after = _weights(optimizer)
         update.begins_epoch = self._passes.take_epoch_start()
+        # Record only the changes. An empty value means that a variable is gone.
         update.variables = {
             label: value
             for label, value in self._variables.items()

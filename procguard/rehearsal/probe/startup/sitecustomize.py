@@ -1,4 +1,4 @@
-"""Loads a rehearsal's probe into a worker, and then the ``sitecustomize`` module that this one shadows."""
+"""Loads the ``sitecustomize`` module that this one shadows, and then, in a worker, a rehearsal's probe."""
 
 from __future__ import annotations
 
