@@ -193,6 +193,7 @@ def run_group(plan: JobPlan, link: GroupLink, standby: Standby | None = None) ->
     """Join the rendezvous and run this node's workers of one ``torch.distributed`` world."""
     link.variables |= plan_variables(plan)
     with ExitStack() as stack:
+        # Answer the HTTP health check while this node connects. ``GroupLoop`` serves it afterward.
         with report_healthy(link.environment):
             route = choose_route(plan, link.environment)
             rendezvous = None
@@ -237,6 +238,7 @@ def raise_if_failed(agent: GroupLoop, result: RunResult) -> None:
     if not failures:
         raise AgentError(f"{agent.outcome_text}\n{text}")
     error: Any = ChildFailedError(text, result.failures)
+    # The caller may catch torch's class of this name. A caller that has not imported it cannot.
     if "torch.distributed.elastic.multiprocessing.errors" in sys.modules:
         from procguard.agent import torch_errors
 

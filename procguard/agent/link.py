@@ -48,7 +48,8 @@ class GroupLink:
         streams: Where the group's stdout and stderr go.
         processes: Runs the workers of all groups. Separate managers would reap each other's workers.
         console: Receives what happens to the group.
-        job_nodes: The size of a job with replicas.
+        departure_file: Where a replica's trainer records why it has left the job. See ``client.departure``.
+        job_nodes: The number of nodes in a job with replicas.
         first_gpu: The launcher's index of the group's first GPU.
         has_job_ended: Set by the launcher. While it is True, the agent does not restart its workers.
         job_stopping: Set once an operator stops the whole job. The end of a round then ends the agent.

@@ -59,7 +59,9 @@ class Hardware:
         self._clock = clock
         self._environment = environment
         self._gpus: list[Gpu] | None = None
+        """The workers' GPUs at the first successful reading. None before it, and empty if they have none."""
         self._ports: dict[str, str] | None = None
+        """Each port's state at the first reading. Only a port that was active then can fail."""
 
     @property
     def gpu_uuids(self) -> list[str]:

@@ -3,6 +3,9 @@
 ``RendezvousCalls`` calls ``before_round`` before each rendezvous, and ``before_workers`` after it. To
 *retire* is to leave the job. The lighthouse compares the results across the whole job, so that a check that
 fails on most nodes retires none.
+
+The *ring* is a test in which each node runs an all-reduce with its two neighbors (see ``pairs``). The
+lighthouse remembers retired hardware, so it can also retire a node whose checks have just passed.
 """
 
 from __future__ import annotations
@@ -95,6 +98,7 @@ class NodeChecks:
 
     def before_workers(self, round_: Round) -> str:
         """Look for a bad link, if the same nodes keep failing. All nodes make this decision identically."""
+        # The restart count rises only after a worker failure, not when nodes join or leave.
         last = self._round
         self._round = round_
         rendezvous = self._rendezvous
@@ -120,6 +124,7 @@ class NodeChecks:
         if ring:
             names = ", ".join(nodes[node].address for node in culprits)
             _log.warning("The all-reduces isolated %s", names or "no node")
+        # The isolated node cancels the round when it retires, so wait for that.
         deadline = time.monotonic() + (RETIREMENT_TIMEOUT_S if culprits else 0.0)
         while time.monotonic() < deadline and not (rendezvous.cancel_reason() or self._commands.is_stopped):
             self._commands.sleep(POLL_S)  # the workers would only fail again

@@ -3,6 +3,8 @@
 ``NodeChecks`` uses this to find a node with a bad network link. The nodes form a ring, and each starts two
 ``pair_program`` processes, one per neighbor. Each node keeps publishing their state through the rendezvous. A
 pair starts once both its sides are ready, and in the end every node has the results of the whole ring.
+
+A side's status is None until it has a result. "unknown" is a result that counts against no node.
 """
 
 from __future__ import annotations

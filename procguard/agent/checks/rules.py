@@ -78,6 +78,7 @@ def select(gpus: Sequence[Gpu], selection: Selection) -> list[Gpu]:
     # NVML numbers GPUs in bus order. By default, CUDA puts the fastest first.
     is_mixed = len({gpu.model for gpu in usable if gpu.model}) > 1
     if is_mixed and not selection.is_bus_order and not numbered.keys() <= set(names):
+        # An index could denote another job's GPU, so accept only UUIDs.
         numbered = {}
     found = []
     for name in names:
@@ -103,6 +104,7 @@ def uses_port(name: str, environment: Mapping[str, str]) -> bool:
     if environment.get("NCCL_IB_DISABLE") == "1":
         return False
     listed = environment.get("NCCL_IB_HCA", "")
+    # In NCCL's syntax, ^ inverts the list, and = makes its entries exact names instead of prefixes.
     excludes = listed.startswith("^")
     is_exact = listed.removeprefix("^").startswith("=")
     adapter, _, port = name.rpartition(":")
@@ -115,7 +117,11 @@ def uses_port(name: str, environment: Mapping[str, str]) -> bool:
 
 
 def judge_gpus(baseline: Sequence[Gpu], gpus: Sequence[Gpu]) -> Iterator[Finding]:
-    """Compare the workers' GPUs, as they were at startup, with all the GPUs that NVML reports now."""
+    """Compare the workers' GPUs, as they were at startup, with all the GPUs that NVML reports now.
+
+    A lost GPU reports no UUID, so the errors of the *unnamed* GPUs are attributed to those that are missing.
+    An unspecific error counts only if another GPU still answers, which shows that the driver itself works.
+    """
     by_uuid = {gpu.uuid: gpu for gpu in gpus if gpu.uuid}
     unnamed = [gpu for gpu in gpus if not gpu.uuid]
     for index, before in enumerate(baseline):

@@ -55,6 +55,7 @@ def apply(line: CommandLine, environment: Mapping[str, str]) -> tuple[CommandLin
     if line.options["nproc_per_node"] != 1:
         variables.pop(OMP_THREADS_VARIABLE, None)  # Accelerate has chosen it for a single process
     elif not (translation.is_distributed or line.options["replicas"] or max(line.options["nnodes"]) > 1):
+        # As under ``accelerate launch``, the worker gets no rank variables, so it does not use DDP.
         variables[PLAIN_PROCESS_VARIABLE] = "1"
     return line, variables
 
@@ -71,6 +72,7 @@ def option_defaults(line: CommandLine, file: Translation) -> dict[str, int | str
         return defaults
     if file.num_processes is None or file.num_processes < 1:
         raise UsageError("it has no positive num_processes. Add that, or pass --nproc-per-node")
+    # num_processes counts the whole job, while --nproc-per-node is per node and replica.
     shares = file.num_machines * max(1, (line.options["replicas"] or 1) // nodes)
     if file.num_processes % shares:
         raise UsageError(

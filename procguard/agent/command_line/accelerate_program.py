@@ -47,6 +47,11 @@ def translate(path: str) -> dict[str, Any]:
 
 
 def _worker_variables(launch: Any, path: str) -> dict[str, str]:
+    """Return the environment variables that Accelerate would add for its workers.
+
+    It starts them through either ``simple_launcher`` or torchrun's ``run``, so both are replaced with
+    functions that only record the environment.
+    """
     found: dict[str, str] = {}
 
     def record_simple_launch(arguments: Any) -> None:

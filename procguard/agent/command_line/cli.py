@@ -58,6 +58,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             if line.options["rehearse"]:
                 os.execv(sys.executable, [sys.executable, "-m", "procguard.rehearsal", *words])
             level = log_level(os.environ)
+            # After ``shared_after`` lines, the log first moves past any progress bar that a worker has left.
             with log_output(LOG_FORMAT, level, shared_after=1), launch_directory():
                 if line.options["from_slurm"]:
                     slurm.exit_with_slurmstepd()
@@ -68,6 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 os.environ.update(variables)
                 os.environ.update(_script_defaults(line.options))
                 plan = build_plan(line, os.environ)
+                # Serves the dashboard and posts to the webhook, from what the console knows.
                 publisher = Publisher(monitoring_of(line, plan, os.environ), console)
                 with _recording_failed_start(plan, console):
                     status = _launch(plan, console)

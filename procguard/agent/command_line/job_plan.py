@@ -1,4 +1,9 @@
-"""Turns the parsed command line into a ``JobPlan``."""
+"""Turns the parsed command line into a ``JobPlan``.
+
+``line.options`` has a value for every option, and ``line.given`` names those that were not left at their
+defaults. The job ID (``run_id``) names the job on its lighthouse, and the launch ID one deliberate start of
+it.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,7 @@ def build_plan(line: CommandLine, environment: Mapping[str, str]) -> JobPlan:
         forwards_preemption=not line.options["replicas"]
         and line.raw_values.get("forward_signals") == FORWARDED_PREEMPTION,
     )
+    # These jobs can recover their state, so they restart by default, and each step resets the count.
     if (line.options["replicas"] or plan.checkpoint_dir) and "max_restarts" not in line.given:
         plan = replace(plan, max_restarts=MAX_RESTARTS, resets_restarts=True)
     return _with_replicas(plan, line, environment) if line.options["replicas"] else plan
@@ -94,6 +100,7 @@ def _with_replicas(plan: JobPlan, line: CommandLine, environment: Mapping[str, s
     except UsageError as error:
         raise UsageError(f"--rdzv-endpoint: {error}") from None
     source, job_id = line.raw_values.get("rdzv_id", ("", ""))
+    # PROCGUARD_JOB_ID overrides an ID that --from-slurm has only derived, but not an explicit --rdzv-id.
     if not job_id or source.startswith("SLURM_"):
         job_id = settings.job_id or job_id
     plan = replace(
@@ -117,6 +124,8 @@ def _with_replicas(plan: JobPlan, line: CommandLine, environment: Mapping[str, s
         groups = max(1, plan.replicas // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []
     own = place_groups(plan.replicas, nodes, node_rank or 0, gpus, workers)
+    # An external lighthouse may serve other jobs, so the ID must be unique. Nodes that meet in the checkpoint
+    # directory get both IDs from there once they have joined (see ``node.launcher``).
     if external:
         default_id = f"run-{uuid4().hex[:12]}"
     elif plan.meets_in_directory:

@@ -1,4 +1,9 @@
-"""Reads the options for the dashboard and the webhook. They are not in the plan, as the URL is a secret."""
+"""Reads the options for the dashboard and the webhook. They are not in the plan, as the URL is a secret.
+
+An option that is not given is *inherited* from the lighthouse's environment variable for the same setting. A
+launcher that runs one replica of a separate lighthouse's job inherits nothing, because that lighthouse
+monitors the job.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,11 @@
 """Lets the launcher learn a checkpoint directory that only the training script specifies.
 
-The workers write it to the *directory report*, a file whose path they get in an environment variable. A
-marker next to that file allows them to begin training. The launcher records the job in the directory.
+A worker names the directory to its snapshot server, which writes it to the *directory report*, a file whose
+path is in an environment variable. The launcher's ``Recorder`` then keeps the job's report in that directory.
+
+After it has named the directory, a worker waits for a marker next to that file (see
+``snapshots.server.client``). That gives ``HostingThread`` time to check in the directory whether the job's
+lighthouse has moved to another node.
 """
 
 from __future__ import annotations
@@ -32,8 +36,13 @@ class ReportedDirectory:
 
 @contextmanager
 def recording(directory: str, is_writer: Callable[[], bool]) -> Iterator[Recorder]:
-    """Yield a recorder for the workers that are started within this context."""
+    """Yield a recorder for the workers that are started within this context.
+
+    Every node has a recorder, but only one stores the report. ``is_writer`` returns whether this node does.
+    """
     with ExitStack() as stack:
+        # A ``HostingThread`` sets the environment variable and creates the marker itself. Without that
+        # thread, the workers have nothing to wait for, so the marker exists from the start.
         if not isinstance(report := DIRECTORY_REPORT.read(os.environ), Path):
             files = TemporaryDirectory(prefix="procguard_report_", ignore_cleanup_errors=True)
             report = Path(stack.enter_context(files), "directory")

@@ -118,6 +118,7 @@ class EmbeddedLighthouse:
                 state_dir = Path(stack.enter_context(directory))
                 log = stack.enter_context((state_dir / "lighthouse.log").open("a+b"))
                 if after_epoch:
+                    # The new process reads this file, and so starts with a later epoch than its predecessor.
                     EpochFile(state_dir, after_epoch).close()
                 self._helper = HelperProcess(
                     "procguard.lighthouse.cli",
@@ -193,7 +194,11 @@ def visit(
 
 
 def warn_off(address: Address, launch: str, command: str) -> None:
-    """Tell the launcher that has this job's port to reject this job's other nodes, which will go there."""
+    """Tell the launcher that has this job's port to reject this job's other nodes, which will go there.
+
+    Two jobs were started with the same address. The visit claims node rank 0, which shows the lighthouse that
+    a second job exists (see ``lighthouse.node_list``).
+    """
     deadline = time.monotonic() + WARN_OFF_TIMEOUT_S
     while (left_s := deadline - time.monotonic()) > 0:
         answer = visit(address, left_s, launch=launch, command=command, rank=0)

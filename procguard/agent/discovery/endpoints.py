@@ -78,6 +78,9 @@ def resolve(plan: JobPlan, *, has_credentials: bool = False) -> Route:
         host, port = split(plan.rdzv_endpoint, LIGHTHOUSE_PORT)
         if plan.rdzv_backend != "static":
             return Route(Mode.TORCH, host, port)
+        # With the static backend, the endpoint is either rank 0's address, as in torchrun, or a lighthouse.
+        # torchrun's meaning needs node ranks and a fixed size, so their absence suggests a lighthouse.
+        # ``rendezvous.choose_route`` probes the endpoint in the remaining cases.
         has_no_rank = max_nodes > 1 and plan.node_rank is None
         if (
             port
@@ -97,6 +100,10 @@ def resolve(plan: JobPlan, *, has_credentials: bool = False) -> Route:
 
 
 def may_use_external_lighthouse(plan: JobPlan) -> bool:
+    """Return whether the options allow the endpoint to be an external lighthouse.
+
+    Such a lighthouse tells its jobs apart by ID, and ``is_host`` means that a node hosts the rendezvous.
+    """
     return (
         bool(plan.rdzv_endpoint)
         and plan.run_id not in ("", DEFAULT_RUN_ID)

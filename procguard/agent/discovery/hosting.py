@@ -19,6 +19,10 @@ A job starts in one of two ways:
 ``receive``. ``step`` then returns the effects that are due, which ``hosting_types`` defines. A *token*
 identifies a launcher, and a lighthouse's *owner* is the launcher that started it. To *visit* a lighthouse is
 to query it without joining. Its *epoch* must exceed those of all earlier lighthouses of the job.
+
+``launch`` is a text with the settings that all launchers of a job share. ``job_prefix`` is set only in a job
+without replicas, whose rendezvous assigns the node ranks, so its ``node_count`` is 0. A *retired* lighthouse
+has lost its lease, and answers only launchers. The *outcome* is how the job has ended.
 """
 
 from __future__ import annotations
@@ -75,7 +79,7 @@ DEPENDS_ON_NODE_0 = (
 
 
 def without_command(launch: str) -> str:
-    """Remove the quoted command from a launch's description. Up to c66d7425, it included the arguments."""
+    """Remove the quoted command from a launch's description. Earlier releases include the arguments."""
     return re.sub(r""", command (['"]).*\1 #""", ", command #", launch)
 
 
@@ -144,6 +148,7 @@ class Hosting:
         self._seen_at = now
         """When ``_record`` was first read."""
         self._writing: LeaseRecord | None = None
+        """The record that the pending ``AccessLease`` appends, or None for a read."""
         self._valid_until: float | None = None
         """When this launcher's own lease lapses, if it has one that needs renewal."""
         self._has_read = False
@@ -316,7 +321,11 @@ class Hosting:
         self._problem_at = now
 
     def stored(self, record: LeaseRecord | None, now: float) -> None:
-        """Handle the newest record, as read at the end of an ``AccessLease``."""
+        """Handle the newest record, as read at the end of an ``AccessLease``.
+
+        If the access was a write, it has won the lease only if the newest record is now this launcher's.
+        Otherwise the record belongs to another job, has been released, or names a lighthouse to follow.
+        """
         began_at = self._access_began_at
         written = self._writing
         before = self._record
@@ -366,6 +375,8 @@ class Hosting:
         elif record.is_released:
             self._inherit(record, now, has_advanced=has_advanced)
         elif has_advanced or not self.job:
+            # Only a record that appeared while this launcher was watching proves that the directory is not a
+            # copy.
             self._may_join |= has_advanced or was_empty
             self._follow(record, now)
 
@@ -467,6 +478,7 @@ class Hosting:
         self._contact_number = max(answer.lease_number, record.number if record else 0)
         if not self._may_join:
             return
+        # More than half of the nodes, and at least two, have found this lighthouse through the directory.
         self._is_shared |= settings.fixed_address is None and 2 * answer.present > max(settings.node_count, 2)
         if self._presence is not Presence.PRESENT:
             # The lighthouse forgets a rendezvous once its nodes have left.

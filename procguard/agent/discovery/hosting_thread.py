@@ -6,6 +6,9 @@ delays the messages to the lighthouse.
 The machine decides which launcher hosts the job's lighthouse, through a *lease* in the checkpoint directory.
 This node's other processes learn the result from files in a temporary directory: the lighthouse's address,
 the job key, and a marker that allows them to train.
+
+The *job key* is the credential that the lighthouse requires. The *directory report* is the file from which
+the launcher learns the script's checkpoint directory. ``node_count`` is 0 in a job without replicas.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ from procguard.wire.rendezvous_messages import RunEnd
 _log = logging.getLogger(__name__)
 
 JOB_KEY_VARIABLE = "PROCGUARD_JOB_KEY"
+"""Holds a digest that identifies the job. Unlike the job key in ``key_file``, it is not a credential."""
 RECONNECT_S = 1.5
 UNUSED_S = 5.0
 CLOSE_TIMEOUT_S = 3.0
@@ -246,6 +250,7 @@ class HostingThread:
     def _run(self) -> None:
         try:
             while True:
+                # One more turn after ``close`` tells the lighthouse that this launcher leaves.
                 is_last = self._is_closed
                 self._turn(time.monotonic())
                 if is_last:
@@ -266,6 +271,7 @@ class HostingThread:
     def _turn(self, now: float) -> None:
         """Pass all new input to the machine, perform its effects, and publish its state."""
         self._handle_events(now)
+        # The lease has named another key, and a connection keeps the key with which it was opened.
         if (keys := self._key.keys) is not self._connected_with:
             self._connected_with = keys
             while self._connections:
@@ -389,6 +395,7 @@ class HostingThread:
             self._key.store(directory, newest.number)
         if newest is not None and not (newest.is_released or self._settings.is_alone or self._is_closed):
             self._reserved_in = directory
+            # Set disk space aside, so that the lease can still be written if the disk fills up.
             reserve_space(directory, self._settings.token)
 
     def _release(self) -> None:

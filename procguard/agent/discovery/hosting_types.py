@@ -22,14 +22,20 @@ class Settings(NamedTuple):
     """
 
     token: str
+    """Identifies this launcher's process."""
     host: str
     launch: str
+    """Describes the settings that all launchers of the job must share."""
     command: str
+    """A digest of the script, its arguments and its directories, which may differ between nodes."""
     job_prefix: str
+    """Precedes the job ID of a rendezvous. Empty in a job with replicas."""
     job_id: str
     """Empty to name the job after ``LeaseRecord.job``."""
     node_count: int
+    """The number of node ranks, or 0 if the rendezvous assigns them."""
     rank: int | None
+    """The node rank that the user has set, or None to accept any."""
     fixed_address: Address | None = None
     hosts_fixed_address: bool = False
     """Whether this launcher has already started a lighthouse at ``fixed_address``."""
@@ -37,7 +43,7 @@ class Settings(NamedTuple):
     """Whether the job has one node. The lease then only publishes the address, and is not renewed."""
     timeout_s: float = 600.0
     unnamed_nodes: int = 0
-    """See ``NodeListRequest``."""
+    """The job's maximum size, if only ``command`` can show that this launcher belongs to it. Otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,10 @@ An *external* lighthouse is started separately from the job. Without one, a node
 The launcher calls ``choose_route``, and then enters ``join_job``. A *fixed address* is one that follows from
 the command line, where the job's first lighthouse listens. Without one, the nodes meet in the checkpoint
 directory. In both cases, a ``HostingThread`` then follows the lighthouse if it moves to another node.
+
+A *route* is a ``Mode`` of ``endpoints`` with an address. To *visit* a lighthouse is to ask whose it is
+without joining. The answer has its launch's description, the number of launchers that are ``present``, and an
+``outcome`` once its job has ended.
 """
 
 from __future__ import annotations
@@ -251,6 +255,8 @@ def _find_at_fixed_address(
         is_taken = False
         for port in [port for port in ports if _is_lighthouse(route.host, port)]:
             address = Address(route.host, port)
+            # Node 0 starts its own lighthouse, so this one is another launcher's. If its job has ended, it
+            # will release the port soon.
             if settings.rank == 0:
                 answer = visit(
                     address,

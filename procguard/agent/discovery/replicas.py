@@ -53,7 +53,8 @@ def start_hosting(plan: JobPlan, console: LaunchConsole) -> HostingThread:
 def finished_outcome(plan: JobPlan, pause: Callable[[float], None]) -> OutcomeView | None:
     """If this node's launch has already finished, wait for its nodes to exit, and return its outcome.
 
-    Only for a job with ``is_named_launch``. Any other node that arrives after the end starts another run.
+    Call this only if a scheduler has set the launch ID (``is_named_launch``), because it may replace a node
+    after the end. Any other node that arrives after the end starts another run.
     """
     launch = _settings(plan).launch
     directory = locate(plan.checkpoint_dir)
@@ -73,6 +74,7 @@ def finished_outcome(plan: JobPlan, pause: Callable[[float], None]) -> OutcomeVi
         if record.number != number:
             number = record.number
             renewed_at = time.monotonic()
+        # The host writes a record with a higher number every second, until it exits or is lost.
         if record.is_released or time.monotonic() - renewed_at > 2 * LAPSED_S:
             return record.outcome
         pause(RENEW_S)
@@ -102,6 +104,7 @@ def _settings(plan: JobPlan) -> Settings:
         rank=plan.node_rank,
         fixed_address=address,
         is_alone=nodes == 1,
+        # Without an ID, only the command tells this job's nodes from those of another job at the address.
         unnamed_nodes=nodes if address and not (job_id or launch_id) else 0,
     )
 
@@ -116,6 +119,7 @@ def _start_at(address: Address, plan: JobPlan, settings: Settings) -> EmbeddedLi
         ports = PortPair.first_free(bind, port) if is_alone and not plan.master_port else PortPair(bind, port)
     except OSError as error:
         if isinstance(error, Locked) and not is_alone:
+            # Another job's launcher has the port. Keep it from admitting this job's other nodes.
             warn_off(address, settings.launch, settings.command)
         raise UsageError(
             f"cannot start the job's lighthouse: port {port} or {port + 1} is in use. Choose "

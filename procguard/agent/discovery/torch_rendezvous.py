@@ -104,6 +104,7 @@ class TorchRendezvous:
         self._cancel_cause = CancelCause()
         purpose = ""
         self._purpose = ""
+        # A planned restart makes the other nodes' workers fail too. Restore the count from before that.
         if self._store.check(["planned"]):
             purpose, self._restarts = json.loads(self._store.get("planned"))
         nodes = tuple(map(Node, hosts, hosts, sizes))
@@ -119,6 +120,7 @@ class TorchRendezvous:
             master,
             ports[0],
             purpose,
+            # Nodes with different releases may not share a policy. With None, each agent decides alone.
             decision=None if mismatch else self._decide(len(nodes), purpose),
             release_mismatch=mismatch,
         )
@@ -141,6 +143,7 @@ class TorchRendezvous:
         """
         contents = [self._store.get(f"attempt/{rank}") for rank in range(node_count)]
         nodes = [msgspec.json.decode(content, type=resolved(_LastAttempt)) for content in contents]
+        # A node that has just joined lacks the policy's history, which the last decision carries.
         oldest = max(nodes, key=lambda node: node.rounds)
         attempt = Attempt(
             oldest.decision,

@@ -7,6 +7,11 @@ One fault has many symptoms, which arrive in any order. For example, a local ran
 the rendezvous notices that a peer's node is lost. The first symptom therefore becomes the interruption. A
 node that later turns out to be lost is reported as its cause, unless it already has a certain one, in which
 case the loss is a further failure.
+
+The console's events are defined in ``report.console.events``. A *witnessed* failure is one that has certainly
+begun on this node, so the report counts it whatever else ends the attempt. A *shared cause* is a failure for
+which no node is to blame, such as NaN weights. A *cold retry* repeats a failed warm restart with new
+processes.
 """
 
 from __future__ import annotations
@@ -220,7 +225,11 @@ class EventReporter:
             recorder.witnessed("failure", hosts, text, has_peers=self._console.has_peers)
 
     def failed(self, secondary_ranks: Collection[int] = ()) -> None:
-        """Report the first failure among this node's workers, which have all exited."""
+        """Report the first failure among this node's workers, which have all exited.
+
+        ``secondary_ranks`` have only lost their connection to a peer. If no other rank has failed here, the
+        round's cancellation may name the real cause.
+        """
         if self._is_interrupted or not (failures := list(self._state.failures().values())):
             return
         # A peer's error can be recorded before the exit of the rank that has caused it.
@@ -299,6 +308,7 @@ class EventReporter:
 
     def _report_absences(self, round_: Round) -> None:
         """Report the nodes that are missing from a new round, and that no event has explained."""
+        # ``new_nodes`` were not in the last round to its end, even if they are back under the same name.
         remaining = {node.name for node in round_.nodes} - {*round_.new_nodes}
         if hosts := self._isolated_hosts(round_, remaining):
             self._report_isolation(*hosts)
@@ -307,6 +317,7 @@ class EventReporter:
             return
         absences = dict(round_.absences)
         for name in sorted(self._unreported.keys() - remaining):
+            # If the rendezvous has no entry, assume a loss only if the attempt has ended with a failure.
             has_left_on_request = absences.get(name, self._failure is None)
             if not has_left_on_request:
                 self._report_loss(name, f"{name} was lost: it did not rejoin the job")
@@ -377,6 +388,8 @@ class EventReporter:
         round_ = self._state.round
         own = process_name(os.getpid())
         has_suffixes = round_.nodes[round_.group_rank].name == own
+        # Such a name is the host with suffixes after dashes. A host may contain dashes too, so count the
+        # suffixes in this node's own name.
         suffixes = own.removeprefix(self._state.hostname).count("-") if has_suffixes else 0
         return {node.name: node.name.rsplit("-", suffixes)[0] for node in round_.nodes}
 

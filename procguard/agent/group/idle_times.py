@@ -3,6 +3,9 @@
 A node's *idle time* is the time since any of its workers last made progress. The *progress timeout* expires
 when all nodes have been idle for too long. Workers can pause this timeout, which keeps their node's idle time
 at zero. ``WorkerMonitor`` calls ``check`` while the workers of several nodes run.
+
+Idle workers *stand still* if their stacks do not move either. The *startup limit* is how long restarted
+workers may do so before their first report (see ``hangs.limit``).
 """
 
 from __future__ import annotations
@@ -72,6 +75,7 @@ class IdleTimeExchange:
             still_s = detector.local_still_s()
             startup_limit_s = detector.startup_limit_s
         note = b""
+        # A node that has just joined has no startup limit of its own, so the others always publish theirs.
         if is_requesting or self._should_publish or startup_limit_s:
             note = IDLE_REPORT.pack(round_number, idle_s, is_requesting)
             note += STILL_REPORT.pack(still_s, startup_limit_s)
@@ -81,6 +85,8 @@ class IdleTimeExchange:
             # that those nodes are making progress, to avoid reporting a false hang.
             with self._hangs as detector:
                 detector.update_global_still_s(0.0)
+                # A server that has never answered may not support the exchange, which must not disable the
+                # timeout.
                 if self._has_reached_server:
                     detector.update_global_idle_s(0.0)
             return

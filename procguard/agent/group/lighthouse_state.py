@@ -30,9 +30,12 @@ class LighthouseState:
 
     def exchange(self, rendezvous: LighthouseRendezvous, snapshots: SnapshotKeeper, step: int | None) -> None:
         """Update both sides. ``step`` is the latest step of running workers, or None."""
+        # ``was_spare`` stays set until this node starts workers again, while ``is_spare`` is the current
+        # state.
         self._state.was_spare |= rendezvous.is_spare
         if self._state.was_spare and self._console.recorder is not None:
             self._console.recorder.stands_by(is_job_running=rendezvous.is_spare)
+        # The script can report any number, but the protocol carries only 63 bits.
         if step is not None and 0 <= step < 1 << 63:
             self._has_current_mirrors = True
         else:

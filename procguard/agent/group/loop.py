@@ -6,6 +6,10 @@ Background threads make the blocking rendezvous calls, and enqueue worker exits,
 This loop is the group's *agent*, and a *round* is one attempt to run the workers. ``_open`` creates the
 components that do the actual work. ``_observe`` and ``_handle`` are the machine's input, and ``_perform``
 handles its output.
+
+The *recovery policy* (``lighthouse.recovery``) decides whether and how a job without replicas restarts. A
+warm restart is *on trial* until its first step: if it fails by then, it is retried *cold*, with new
+processes. An *obstacle* is the reason why no restart is possible, or an empty string.
 """
 
 from __future__ import annotations
@@ -77,6 +81,7 @@ class GroupLoop:
     """Starts, monitors and restarts the workers that ``spec`` describes.
 
     Args:
+        link: What this agent shares with its launcher. ``link.replica`` is empty without replicas.
         standby: The standby that this node started as a spare, if any.
     """
 
@@ -151,6 +156,7 @@ class GroupLoop:
             ProcGuardError: The rendezvous failed.
         """
         with contextlib.ExitStack() as stack:
+            # Entered first and so closed last, after the snapshot server.
             outermost = stack.enter_context(contextlib.ExitStack())
             record = self._open(stack)
             with stop_signals(self._on_signal, self._stop_signals | self._forwarded_signals):
@@ -270,6 +276,7 @@ class GroupLoop:
     def _finish(self, outcome: Outcome) -> None:
         """Diagnose a failure, leave the rendezvous, and report the outcome."""
         is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not self._is_stop_requested
+        # With replicas, ``node.machine`` may restart an agent whose result is not final.
         has_final_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
         self._link.report(self._state.round.number, self._hangs.last_step, has_final_result=has_final_result)
         if outcome.ending is OutcomeKind.FAILED:

@@ -11,6 +11,11 @@ joins or leaves, or when another node's workers fail. Cancellation does not coun
 ``messages`` defines the events and effects. A restart passes through the phases ``RUNNING``, ``STOPPING``,
 ``JOINING`` and perhaps ``PAUSED``. It leaves ``STOPPING`` once the workers have exited and the rendezvous has
 answered whether a restart is allowed, which happens in either order.
+
+``phase`` drives the decisions, while ``state`` is the ``WorkerState`` that torch's API shows. A warm restart
+is *on trial* until its first step. The *search* looks for an earlier launch's checkpoint (see
+``checkpoint_search``). With ``plan.resets_restarts``, the user has not set ``--max-restarts``, and only
+consecutive restarts without a step count.
 """
 
 from __future__ import annotations
@@ -81,7 +86,10 @@ class Phase(Enum):
 
 
 def _retryable_failure(event: Event) -> str:
-    """Describe a failure that new processes might not have, or return an empty string."""
+    """Describe a failure that new processes might not have, or return an empty string.
+
+    New processes help neither with a broken network link nor with a worker that cannot be killed.
+    """
     match event:
         case WorkerExited() if event.exit.kind is not ExitKind.CLEAN and event.exit.code != DO_NOT_RETRY:
             return f"local rank {event.local_rank}: {event.exit.text}"
@@ -120,6 +128,7 @@ class GroupMachine:
         """Process an event, and return effects that must be performed in order."""
         if self.phase is Phase.ENDED:
             return ()
+        # During a drain or a requested stop, exits are expected and must not count as failures.
         ends_round = self.phase is Phase.RUNNING and isinstance(event, (WorkerExited, RoundCanceled))
         if ends_round and (drain := self.observed.drain):
             self.phase = Phase.STOPPING
@@ -217,6 +226,7 @@ class GroupMachine:
             step = observed.highest_step
             furthest = f"; the highest completed step is {step}" if step >= 0 else ""
             return f"{stalled} consecutive restarts made no progress{furthest} (--stalled-restarts)"
+        # The first round is not a restart.
         if not self._round.number:
             return ""
         if observed.has_job_ended:
@@ -301,6 +311,10 @@ class GroupMachine:
     # --- failures ---
 
     def _restart_requested(self, why: str) -> Iterator[Effect]:
+        """Answer a worker that asks to go back to saved state, for example because its weights are NaN.
+
+        If no restart is allowed, the worker is told why, and can continue instead of ending the job.
+        """
         is_training = self.phase is Phase.RUNNING and not self.observed.is_stop_requested
         obstacle = self.restart_obstacle if is_training else ""
         if is_training and not obstacle:

@@ -55,6 +55,7 @@ class Observed(NamedTuple):
     is_on_trial: bool = False
     """Whether a warm start could be the cause of a failure now. See ``workers.warm_policy``."""
     warm_difference: str = ""
+    """How warm workers have found themselves to differ from new processes, if they have."""
     reached_limit: str = ""
     """Without replicas, the option that would end the job if the workers failed now."""
     is_searching: bool = False
@@ -134,7 +135,7 @@ class WorkerHangs:
 
 @dataclass(frozen=True, slots=True)
 class RestartRequested:
-    """A worker's state is spoiled. It waits for ``AnswerRestart``, and can continue without a restart."""
+    """A worker's weights are NaN. It waits for ``AnswerRestart``, and can continue without a restart."""
 
     why: str
 
@@ -161,7 +162,9 @@ class RoundCanceled:
     kind: CancelKind = CancelKind.OTHER
     node: str = ""
     shared_cause: str = ""
+    """Describes a failure for which no node is to blame, such as NaN weights."""
     is_cold_retry: bool = False
+    """Whether a failed warm restart is repeated with new processes, which counts toward no limit."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -160,13 +160,17 @@ class WorkerMonitor:
             return None
         nodes = stall.round.nodes
         broken_links = stall.deadlock.links if stall.deadlock else ()
+        # A broken link is a pair of nodes that cannot reach each other. It is reported as the failure's
+        # origin, so that the lighthouse can replace one end with a spare.
         is_repeated = stall.diagnosis.summary == self.investigator.previous_summary
         if broken_links and is_repeated and self._hangs.last_step is None:
             # Neither end could be replaced, so wait for the link instead of using up the restarts.
             return None
+        # If no local rank is blamed, all of them count as hung.
         hung = [rank for rank in running if workers[rank].global_rank in stall.diagnosis.culprits] or running
         for rank in hung:
             self._state.mark_hung(rank, stall.why, timer_expired=False)
+        # Empty text only looks up an existing dump. Prefer that one, which was taken before the timeout.
         path = self._state.save_stacks(min(hung), "") or self._state.save_stacks(
             min(hung), stall.diagnosis.details
         )

@@ -95,6 +95,7 @@ class Recovery:
 
         Only the policy may distrust a snapshot, so what the launcher saves next is the newest one.
         """
+        # ``set_trust`` returns whether a snapshot was loaded, but led to no step.
         has_resumed = self._snapshots.set_trust(is_trusted=True) and self._snapshots.has_begun_resume
         self._report = self._report._replace(has_resumed=has_resumed)
 
@@ -106,6 +107,7 @@ class Recovery:
     def release_conflict(self) -> str:
         """Return an error if the running workers seem stuck because their nodes have different releases."""
         mismatch = self._round.release_mismatch if self._round else ""
+        # ``has_request`` means that a worker has named its checkpoint directory, so its imports are done.
         if not (mismatch and self._snapshots.has_request) or self._report.last_step is not None:
             return ""
         self._loading_since = min(self._loading_since, time.monotonic())
@@ -119,6 +121,8 @@ class Recovery:
         """Complete and return the report on the attempt that has ended."""
         self.observe()
         recorder = self._console.recorder
+        # This has entries only if a repeated step made the weights NaN again: whether each rank's own
+        # gradients were NaN.
         gradients = self._snapshots.nan_gradients.copy()
         self._report = self._report._replace(
             ran_s=time.monotonic() - self._began_at,
@@ -169,4 +173,5 @@ class Recovery:
         return max(self._pause_ends_at - time.monotonic(), SAVE_POLL_S if self._snapshots.is_saving else 0.0)
 
     def workers_starting(self) -> None:
+        """Make the workers skip a snapshot that has led to no step, if the policy has chosen older state."""
         self._snapshots.set_trust(is_trusted=not self.decision.uses_older_state)

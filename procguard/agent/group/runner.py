@@ -84,6 +84,8 @@ class WorkerRunner:
         console = self.preparation.link.console
         newest = snapshots.newest_snapshot()
         snapshots.close()
+        # ``relaunch_step`` is set only if the newest snapshot could not be written. It counts within the
+        # script's current training, while the console counts the steps of all its trainings.
         if snapshots.relaunch_step is not None and snapshots.training is not None:
             console.relaunch_step = snapshots.training.earlier_steps + snapshots.relaunch_step
         elif newest is not None and not self._state.was_spare:

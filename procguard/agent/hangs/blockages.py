@@ -1,4 +1,9 @@
-"""Finds the operations that ranks are blocked in, and the ranks that have not entered them. No I/O."""
+"""Finds the operations that ranks are blocked in, and the ranks that have not entered them. No I/O.
+
+Each process group numbers its collectives, so a rank has not entered a collective if its ``last`` number is
+lower. ``RankState.groups`` is None if a rank's collectives are unknown. ``RankState.wait`` is a blocking call
+other than a collective.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +84,7 @@ def blocked_calls(states: States) -> Iterator[tuple[int, str, Call]]:
             if pending := next((call for call in group.calls if call.is_pending), None):
                 yield state.rank, name, pending
             elif state.lost_peer and group.calls and not (state.wait and state.wait.members):
+                # The rank has failed with a communication error, so its call may no longer be pending.
                 yield state.rank, name, group.calls[-1]
 
 

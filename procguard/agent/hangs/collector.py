@@ -1,6 +1,10 @@
 """Collects the states of this node's workers and exchanges them with the other nodes.
 
 A *rank state* is the evidence about one worker, such as its stack, its collectives and how it exited.
+
+``Investigator`` calls ``capture`` during a stall, ``capture_before_stop`` before the agent terminates the
+workers, and ``record_exits`` after they have exited, which makes the states *final*. It publishes the states
+after each call.
 """
 
 from __future__ import annotations
@@ -85,6 +89,7 @@ class Collector:
         busy processes are signaled too, at the risk of crashing them.
         """
         states = self._query(pids, dump_busy_stacks)
+        # A failure would have ended the round, so a worker that has already exited has succeeded.
         for local_rank in self._empty_states.keys() - pids.keys():
             state = probe.final_state(self._hook, local_rank, self._empty_states[local_rank])
             states[local_rank] = msgspec.structs.replace(state, has_succeeded=True)
@@ -157,6 +162,7 @@ class Collector:
         reports: list[NodeReport] = []
         while (latest := self._exchange()) is not None:
             reports = latest
+            # Once this node's states are final, wait until those of the other nodes are final too.
             complete = sum(report.is_final or not is_final for report in reports)
             if complete >= len(self.round.nodes) or time.monotonic() >= deadline or should_stop_waiting():
                 break
@@ -164,6 +170,7 @@ class Collector:
             pause_s = min(2 * pause_s, MAX_BACKOFF_S)
         states = [*(state for report in reports for state in report.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._stopped_for_hang or not is_final)
+        # No rank's state shows a broken network link, so that finding of any node takes precedence.
         if links := self.broken_links or next(
             filter(None, (report.broken_links for report in reports)), None
         ):

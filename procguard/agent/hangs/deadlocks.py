@@ -2,6 +2,9 @@
 
 Only positive evidence counts. Every rank must be waiting or stopped, every launcher must keep reporting, and
 the evidence must stay the same for a while. Anything else is left to the timeout in ``limit``.
+
+``world_watch`` supplies the samples. The four causes are a network link that is down, a rank that a signal
+has stopped, ranks that have called different collectives, and ranks that wait for each other in a cycle.
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ class NodeSample(msgspec.Struct, frozen=True, omit_defaults=True):
     """One observation of a node. ``unreachable`` has the group ranks of the nodes that it cannot reach."""
 
     serial: int
+    """Grows with each observation, which tells a new sample from a repeated one."""
     ranks: tuple[Sample, ...]
     unreachable: tuple[int, ...] = ()
 
@@ -148,6 +152,7 @@ def _find_cause(samples: Mapping[int, Sample], links: Links) -> Cause | None:
         return Cause.BROKEN_LINK
     if len(running) < len(samples):
         return Cause.STOPPED_RANK
+    # Data in flight may still complete an operation, and unknown collectives (None) prove nothing.
     if any(sample.is_sending or sample.state.groups is None for sample in samples.values()):
         return None
     if _has_mismatch(running):
@@ -172,6 +177,7 @@ def _has_mismatch(states: States) -> bool:
 
 
 def _signature(call: Call) -> tuple[str, int]:
+    """Return what must be equal on all ranks. In other operations, the input sizes may differ."""
     name = call.name.replace("_", "")
     operation = next((operation for operation in _OPERATIONS if operation in name), name)
     return operation, call.size if operation in ("allreduce", "broadcast") else 0
@@ -214,6 +220,7 @@ def _explain(cause: Cause, nodes: Mapping[int, NodeSample]) -> Diagnosis:
 
 def _blame_links(links: Sequence[Sequence[str]]) -> Diagnosis:
     texts = [f"the link between {first} and {second} is down" for first, second in sorted(map(sorted, links))]
+    # If all broken links share one host, blame only that host.
     ends = {host for link in links for host in link}
     return Diagnosis(join_truncated(texts), hosts=tuple(sorted(ends.intersection(*links) or ends)))
 

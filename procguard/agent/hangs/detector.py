@@ -13,6 +13,10 @@ Workers are *idle* while they make no progress, and *stand still* while their st
 replica is *left behind* if the others train without it. An alert has up to three stages: the request for
 stacks shortly before the timeout, the timeout's warning or restart, and after a warning the restart for
 standing still.
+
+A ``Watchdog`` (``system.progress``) measures idle time. Each process tells it with a ``Signal`` whether it is
+paused, waiting for peers, or running. ``GAP_FACTOR`` is the margin by which a timeout exceeds the longest
+known delay.
 """
 
 from __future__ import annotations
@@ -107,6 +111,7 @@ class HangDetector:
         self._expects_reports = expects_reports
         self._is_starting = True
         self._steps_in_round = 0
+        # ``_moved_at`` is the last collective or change of a stack, and ``_active_at`` the last collective.
         self._moved_at = now
         self._others_moved_at = now
         self._active_at = now
@@ -116,12 +121,16 @@ class HangDetector:
         self._limit.begin_round(is_one_world=not self._has_manager)
         self._latest: dict[int, Report] = {}
         self._reporters: set[int] = set()
+        """The PIDs that have reported progress in this round. Collectives count only while there is none."""
         self._in_groups: set[int] = set()
+        """The PIDs that run collectives."""
         self._restart_after_s = 0.0
+        """The ``Manager``'s timeout for a replica that is left behind, or 0."""
         self._is_left_behind = False
         self._has_warned = False
         self._alert: ProgressAlert | None = None
         self._unarmed_reason = "the timeout starts at the first step or collective"
+        # Earlier workers have shown that this script makes progress, so a hang during a restart counts too.
         if expects_reports or self._was_timed_by_collectives:
             self._watchdog.step(Signal.ARM, now)
 
@@ -158,6 +167,11 @@ class HangDetector:
         return idle_s if self._steps_in_round and idle_s > self._timeout_s() else 0.0
 
     def on_report(self, report: Report) -> None:
+        """Handle a report of the script, or of the hook that the launcher loads into each worker.
+
+        The hook reports a collective without a ``state``, and sets ``collectives`` to False once the
+        process group is gone.
+        """
         now = self._now
         pid = report.pid
         if report.is_left_behind:
@@ -312,11 +326,13 @@ class HangDetector:
         timeout_s = self._timeout_s()
         no_restart_reason = self._no_restart_reason()
         if self._is_left_behind and no_restart_reason and self._restart_after_s:
+            # Time spent waiting for a child process does not count, because the child may be working.
             with_child_s = max(0.0, idle_s - (now - self._child_seen_at))
             timeout_s = self._restart_after_s + with_child_s
             no_restart_reason = ""
         restart_in_s = None
         if (limit_s := self._still_limit_s()) and idle_s > min(timeout_s, limit_s) / 4:
+            # Warn halfway to the limit at the latest, because the restart must follow a warning.
             timeout_s = min(timeout_s, limit_s / 2)
             obstacle = self.restart_obstacle
             still_s = min(idle_s, now - max(self._moved_at, self._others_moved_at))

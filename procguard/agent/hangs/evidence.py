@@ -186,6 +186,7 @@ class RankState(msgspec.Struct, frozen=True):
         """The thread or child process that blocks the rank's main thread."""
         blocking = [helper for helper in self.helpers if helper.is_blocking]
         needs_item = any(_QUEUE_OR_FUTURE_FILES.search(frame.file) for frame in library_frames(self.stack))
+        # The main thread waits on a queue or future, which only its single helper can fill.
         if not blocking and needs_item and len(self.helpers) == 1 and not self.is_waiting:
             return self.helpers[0]
         return blocking[0] if blocking else None

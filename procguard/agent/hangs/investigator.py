@@ -1,6 +1,11 @@
 """Decides when the agent collects evidence for a diagnosis. Slow operations run on a separate thread.
 
 A *round* is one run of the workers, from their start until they exit or are restarted.
+
+``check`` gets up to two kinds of alert from the hang detector. An *early* alert precedes the timeout, and
+only captures stacks. A later alert leads to a ``Stall``, or to a warning if it has a ``no_restart_reason``.
+Between alerts, the *positions* of idle workers show whether their stacks still move. Each round has a
+``Collector``, which holds its evidence.
 """
 
 from __future__ import annotations
@@ -102,6 +107,7 @@ class Investigator:
             is_on = self._hook.diagnosis_enabled or detector.is_enforced
             alert = detector.check(self._hook.is_running_in) if is_on else None
             wants_sample = not (alert or is_sampling) and detector.wants_positions()
+        # Progress has resumed, so withdraw the stall's evidence from the other nodes.
         if not had_alert and collector.discard_captured():
             self._thread.call(collector.publish_states)
         if alert:
@@ -173,6 +179,7 @@ class Investigator:
             detector.on_positions(found)
 
     def _diagnose_stall(self, collector: Collector, alert: ProgressAlert, pids: Mapping[int, int]) -> None:
+        # The signal for a stack dump can crash a busy worker, so risk that only if a restart follows anyway.
         states = collector.capture(pids, dump_busy_stacks=not (alert.is_early or alert.no_restart_reason))
         collector.publish_states()
         if alert.is_early and alert.expects_progress and self._hangs.is_enforced:
@@ -189,6 +196,7 @@ class Investigator:
             self._post(Stall(collector.round, f"hung: {alert.why}", diagnosis))
             return
         is_waiting = any(state.is_waiting for state in states.values())
+        # Do not warn about a script that may simply have no steps or collectives.
         if alert.expects_progress or self._hangs.is_enforced or is_waiting:
             cause = f": {diagnosis.summary}" if diagnosis.summary else ""
             plan = f"Not restarting, because {alert.no_restart_reason}"

@@ -30,6 +30,13 @@ class Activity(Enum):
 
 
 class HangLimit:
+    """The limit of one node.
+
+    ``HangDetector`` reports the workers' timeouts, steps and standstills. After a restart for standing still,
+    the limit doubles until the job has passed the step at which it stopped. If a standstill ends during that
+    retry, it was a slow operation, and raises the limit permanently.
+    """
+
     def __init__(self) -> None:
         self._timeouts_s: dict[int, float] = {}
         self._longest_s = 0.0
@@ -37,7 +44,9 @@ class HangLimit:
         self._expiring_s = 0.0
         """The limit, if it has nearly expired since the last step."""
         self._survived_s = 0.0
+        """The longest standstill that has ended with a step during a retry."""
         self._retry_limit_s = 0.0
+        """The doubled limit, or 0 outside a retry."""
         self._step = -1
         self._stopped_step = -1
         self._passed_at = inf
@@ -93,6 +102,7 @@ class HangLimit:
 
     def begin_round(self, *, is_one_world: bool = False) -> None:
         """Prepare for restarted workers. If the limit had nearly expired, their retry gets twice as long."""
+        # A replica has no startup limit.
         self._is_starting = is_one_world
         self.startup_limit_s = 0.0
         if self._last_timeout_s:

@@ -2,6 +2,10 @@
 
 A link counts as down only if both a worker's connection and a probe fail. A firewall can block the probe
 alone, and a connection keeps backing off for a while after its link has returned.
+
+While the workers stand still, ``world_watch`` repeatedly publishes each node's ``describe``, and passes those
+of all nodes to ``probe``. A node that another one lists as silent opens a port, which is probed in a later
+exchange.
 """
 
 from __future__ import annotations
@@ -56,6 +60,7 @@ class LinkProbe:
         """Return the nodes that this one cannot reach. If there are any, that takes about a second."""
         if any(address in own.own for node in nodes.values() for address in node.silent):
             self._accept()
+        # An address that several nodes have, such as loopback, does not identify a node.
         owners = Counter(address for node in nodes.values() for address in node.own)
         targets = {
             f"{address}:{node.port}": index

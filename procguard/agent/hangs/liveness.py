@@ -220,6 +220,7 @@ class Liveness:
         for line in lines:
             try:
                 with self._hangs as detector:
+                    # Only timer requests have a scope. A negative expiration time releases a timer.
                     if b'"scope_id"' not in line and (report := parse(line)):
                         detector.on_report(report)
                     elif (timer := self._timers.handle_request(line)).expires_at >= 0:
@@ -243,6 +244,7 @@ def _make_pipe(path: Path) -> tuple[Path, int]:
     The descriptor does not reach EOF when a writer closes the pipe.
     """
     with suppress(OSError):
+        # This succeeds on a pipe only if it has a reader, in which case this agent needs another name.
         os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
         path = path.with_name(f"{path.name}.{threading.get_native_id()}") if path.is_fifo() else path
     try:

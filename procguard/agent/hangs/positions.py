@@ -3,6 +3,9 @@
 A *position* is a value that changes whenever a worker moves, such as its stack or the number of batches that
 it has loaded. ``detector`` compares consecutive samples while the workers report no progress. The stacks come
 from the *hook*, the code that ProcGuard loads into each Python worker, and the rest from ``/proc``.
+
+The kernel's ``wchan`` names the function in which a thread sleeps, and its voluntary context switches count
+its wakeups.
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ def _position(pid: int, path: Path, counts_wakeups: bool) -> object:
     sleeps = _SLEEPS.search(Path(f"/proc/{pid}/status").read_bytes())
     batches, answer = query_hook(path, "stacks", ANSWER_TIMEOUT_S)
     main, *others = (tuple(Frame(*frame) for frame in stack) for stack in answer)
+    # Only the stack matters here: ``RankState`` tells from it what the thread waits for.
     state = RankState(0, "", main)
     if batches:  # a loop that waits for its data has the same stack in every sample
         return batches, [frame for frame in main if not frame.is_library]

@@ -2,6 +2,9 @@
 
 The data comes from the hook, which is code that ProcGuard loads into each Python worker. The hook answers
 queries while the worker runs, and saves the worker's final state to a file when it exits.
+
+``hook.inspector`` describes the files next to the hook's socket. If the hook does not answer, a signal makes
+``faulthandler`` dump the stacks. Such a dump lists the main thread last.
 """
 
 from __future__ import annotations
@@ -85,6 +88,7 @@ def final_state(
                 path.with_suffix(".stacks").read_text(errors="replace").rpartition("Fatal Python")
             )
             if fatal and may_have_crashed and not (last_state.error or last_state.exit_call):
+                # The dump marks the thread that has crashed, unless that is a native thread, such as Gloo's.
                 _, current, rest = text.partition("Current thread")
                 threads = list(stacks.parse_dump(current + rest or text).values()) or [[]]
                 return replace(
@@ -98,7 +102,12 @@ def final_state(
 
 
 def parse(answer: dict[str, Any], base_state: RankState) -> RankState:
-    """Convert the hook's JSON report to a ``RankState``, taking the rank and host from ``base_state``."""
+    """Convert the hook's JSON report to a ``RankState``, taking the rank and host from ``base_state``.
+
+    An exception comes as a chain of causes, oldest first. Its ``when`` is "uncaught", "now" (being handled),
+    or "recently" or "earlier" (logged). An uncaught exception, or a communication error that has stopped the
+    rank, becomes the state's ``error``. Any other exception becomes ``caught``.
+    """
     fields = json.loads(printable(json.dumps(answer, ensure_ascii=False)).replace("\\udc", "\\\\udc"))
     if exception := fields.pop("exception", None):
         chain = list(_with_remote_frames(exception.pop("chain")))
@@ -158,6 +167,8 @@ def _examine(pid: int, path: Path, empty_state: RankState, dump_busy_stacks: boo
         return state
     with suppress(OSError, ValueError):
         threads = json.loads(path.with_suffix(".threads").read_bytes())
+    # If this is unchanged after the timeout, one call has held the GIL throughout. No Python frame is
+    # changing then, so a dump is safe.
     before = gil.holder(pid, threads.get("gil"))
     try:
         state = parse(query_hook(path, "state", ANSWER_TIMEOUT_S), empty_state)
@@ -166,6 +177,7 @@ def _examine(pid: int, path: Path, empty_state: RankState, dump_busy_stacks: boo
         state = replace(empty_state, condition=_PROC_STATE_TEXT.get(stat.state_code, "is unresponsive"))
         if stat.state_code in "Tt" or not (dump_busy_stacks or (holder and holder == before)):
             return state
+        # The "monitor" is the hook's own thread. Signaling it leaves the script's threads undisturbed.
         dumped = _dump(threads.get("monitor_task", pid), file)
         dumped.pop(threads.get("monitor", 0), None)
         return _with_dump(state, dumped, holder.thread if holder and holder == before else 0)

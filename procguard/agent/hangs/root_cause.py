@@ -5,6 +5,12 @@ still busy after its peers have finished, or never entered an operation in which
 ``Blockage``). Waiting or losing a connection is not evidence against a rank. If no rank is blamed, the
 summary names only the ranks that sent no report. An *aborted* rank died of a SIGABRT from a native thread,
 such as Gloo's.
+
+Of a ``RankState`` (see ``evidence``), ``error`` is the uncaught exception, ``caught`` the last exception that
+the script handled, and ``cause`` that same exception if it plausibly explains the failure. ``lost_peer``
+means that ``error`` is a communication error. A rank has *departed* if it has finished, is exiting, or has
+destroyed its process groups. Each process group numbers its collectives, and ``last`` is a rank's latest
+number.
 """
 
 from __future__ import annotations
@@ -49,6 +55,7 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
     ordered = sorted(ranks, key=lambda state: state.rank)
     states = _infer_communication_errors({state.rank: state for state in ordered}, world_size)
     found = _find_cause(states, world_size, is_stalled)
+    # A lost node sends no report and may be the real cause, so name hosts only if all ranks have reported.
     hosts = {states[rank].host for rank in found.culprits} if len(states) == world_size else ()
     return replace(found, hosts=tuple(sorted(hosts)))
 
@@ -62,6 +69,7 @@ def _find_cause(states: States, world_size: int, is_stalled: bool) -> Diagnosis:
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
     if certain := [state for state in failed if not state.aborted_in_background]:
         return _blame_first_failure(certain)
+    # Only aborted ranks remain in ``failed``. NCCL's watchdog aborts a rank whose collective times out.
     nccl_timed_out = bool(failed) and any(call.backend == "nccl" for _, _, call in blocked_calls(states))
     is_stalled = is_stalled or nccl_timed_out or any(state.timed_out for state in states.values())
     blockages = find_blockages(states)
@@ -108,6 +116,10 @@ def _infer_communication_errors(states: States, world_size: int) -> States:
         return has_ended and call.backend == "gloo" and call.name in SYNCHRONIZING_OPS
 
     def was_blocked(state: RankState) -> bool:
+        """Whether the rank gave up waiting, or its last call is one that the slowest rank never entered.
+
+        A synchronizing call cannot have succeeded without that rank.
+        """
         latest = ((name, call) for name, group in (state.groups or {}).items() for call in group.calls[-1:])
         return (state.by_watchdog and state.is_waiting and not state.cause) or any(
             has_failed(name, call) or (call.is_pending and state.mentions_timeout)

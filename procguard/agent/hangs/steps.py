@@ -68,6 +68,8 @@ class Steps:
 
         ``ranks`` maps the PIDs of the round's workers to their global ranks.
         """
+        # The first attempt is not a restart, and a round that ends without a failure does not raise the
+        # count.
         has_failed_again = restart_count > self._restart_count > 0
         self._restart_count = restart_count
         self._reporting_ranks |= {ranks[pid] for pid in {*self.last, *self._pids_with_timers} if pid in ranks}

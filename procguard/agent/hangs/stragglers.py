@@ -5,6 +5,10 @@ share of its time takes the place of a replica's compute time in ``lighthouse.he
 
 A *window* lasts several seconds and contains at least one step. The rule uses the median of the windows, so
 that an evaluation or a save on one rank does not count, however long it takes.
+
+That rule compares each rank's *busy* share with those of the others. A straggler's *cost* is the share of
+each step for which they wait for it. A *horizon* is a number of recent windows. ``world_watch`` supplies the
+windows.
 """
 
 from __future__ import annotations
@@ -100,6 +104,8 @@ class StragglerMachine:
                     f"{name} is a straggler: the other ranks wait about {cost:.0%} of each step for it"
                 )
             total = self._costs.setdefault(name, _Cost())
+            # A new straggler was already slow before it was proven. A known one adds only the time since the
+            # last call.
             slow_s = min(now - total.until, median(self._window_times) * self._slow_windows(windows))
             total.lost_s += cost * slow_s
             added_s = max(added_s, cost * slow_s)

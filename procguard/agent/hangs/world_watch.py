@@ -3,6 +3,10 @@
 Each node samples its own workers, publishes a note, and runs the machines on the notes of all nodes. While
 the workers train, it does so once per window of ``stragglers``. While they stand still, it does so about once
 per second.
+
+A *window* is a few seconds of training, and a rank's *load* is the share of recent windows in which it did
+not wait for other ranks. ``exchange_values`` publishes this node's note through the lighthouse, and returns
+the latest note of every node. Workers are *quiet* while they make no step and no collective.
 """
 
 from __future__ import annotations
@@ -112,6 +116,7 @@ class _RoundWatch:
         self.awaited = Awaited(state.rank, clipped(state.host), quiet_since, detail=clipped(activity(state)))
 
     def withdraw_sample(self) -> None:
+        """Discard the evidence of a deadlock on all nodes, because this node's workers have continued."""
         self.awaited = None
         if self._is_sampling:
             self._is_sampling = False

@@ -2,6 +2,9 @@
 
 A *spare* is a node without a rank. A node that loses its rank to a spare becomes a spare itself. A node is
 *late* if the user has named its launch, and that launch has already finished. It then exits without training.
+
+``HostingThread`` finds or hosts the job's lighthouse, which assigns the node ranks and reports the *outcome*:
+how the job has ended. The outcome has a *departure* for each replica that has left, with its exit code.
 """
 
 from __future__ import annotations
@@ -102,6 +105,8 @@ def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread
     while True:
         with ExitStack() as stack:
             standbys: list[Standby] = []
+            # A spare has no workers to forward a scheduler's signal to. It remembers the signal, so that it
+            # does not resume a job that the scheduler has stopped.
             ignored: set[int] = set()
             with _interruptible(plan, ignored.add) as pause:
                 address = hosting.wait_until_joined(pause_unless_late)
@@ -145,6 +150,7 @@ def _wait_for_rank(hosting: HostingThread, pause: Pause, on_spare: Callable[[], 
         hosting.check()
         if is_spare_released(state, time.monotonic()):
             return None
+        # A new lighthouse first gives the job's nodes ``CLAIMS_S`` to claim their ranks.
         is_full = state.answer is not None and state.answer.ranked >= hosting.node_count
         if not has_logged and (is_full or time.monotonic() > log_at):
             has_logged = True
@@ -238,6 +244,7 @@ def _interruptible(
 
     with stop_signals(signals.put, stops | forwarded):
         yield pause
+    # Do not lose a signal that has arrived since the last pause.
     pause(0.0)
 
 

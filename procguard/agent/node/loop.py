@@ -125,6 +125,7 @@ class NodeLoop:
         self._console.step = self._machine.final_step
         self._console.has_left = effect.has_left
         self._console.is_stopped |= effect.code == STOPPED
+        # ``relaunch_step`` is the step of an older checkpoint, or None if the group has lost no snapshot.
         steps = [thread.link.console.relaunch_step for thread in self._threads.values()]
         if steps and None not in steps:  # one replica's checkpoint serves them all
             self._console.relaunch_step = max(filter(None, steps), default=0)
@@ -142,7 +143,11 @@ class NodeLoop:
         return self._directory / f"{name}.departure"
 
     def _follow(self, hosting: HostingThread) -> bool:
-        """Pass on what is known about the lighthouse's host. Return False if this node has lost its rank."""
+        """Pass on what is known about the lighthouse's host. Return False if this node has lost its rank.
+
+        If the lighthouse has exited, its last outcome is *inherited* from the checkpoint directory.
+        ``NodeMachine`` documents the other attributes.
+        """
         state = hosting.state
         state.held_step = self._machine.held_step
         self._machine.hosts_lighthouse = state.is_serving
@@ -181,6 +186,7 @@ class NodeLoop:
             self._handle_signal(event)
             return
         name = event.thread.link.replica
+        # A thread that was killed reports its end twice, perhaps after its successor has started.
         if name in self._running and event.thread is self._threads[name]:
             self._running.discard(name)
             self._observe(name)

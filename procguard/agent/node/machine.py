@@ -12,6 +12,11 @@ several training phases. A group that stops because the job appears to have ende
 
 A *departure* records why and at which step a group has left the job. The *main process* is the one that saves
 the final model, so a job that has finished training succeeds only once that process has exited successfully.
+
+A *final* outcome is one that the job is not expected to continue from. The *deciders* are the departures
+whose exit codes determine success (see ``lighthouse.outcome.record``). An *obsolete* group was restarted, but
+the job has ended without it. In a *named launch*, a scheduler has set the launch ID, and may replace a node
+that fails.
 """
 
 from __future__ import annotations
@@ -162,7 +167,7 @@ class NodeMachine:
         """Whether the workers were sent a signal such as SIGUSR1, with which a scheduler may stop them."""
         self.hosts_lighthouse = False
         self.awaits_recorded_success = False
-        """See ``Hosting``."""
+        """Whether other nodes rely on the lease in the checkpoint directory, which shows no success yet."""
         self._succeeded_at = inf
         self.has_successor = False
         """Whether another node would host the lighthouse, and a spare could take this node's place."""
@@ -328,7 +333,7 @@ class NodeMachine:
     def _current_status(self, now: float) -> LaunchStatus | None:
         """Return the lighthouse's reply to the latest report, or None while the reply is pending.
 
-        Computes the status locally if the lighthouse has timed out.
+        Computes the status locally if the lighthouse has timed out. Such a status has the epoch 0.
         """
         limit_s = SINGLE_NODE_TIMEOUT_S if self._plan.max_nodes == 1 else MULTI_NODE_TIMEOUT_S
         if now - self._received_at < limit_s:
@@ -358,6 +363,7 @@ class NodeMachine:
             if group.state is _State.PENDING:
                 group.state = _State.DONE
         elif group.state is _State.PENDING:
+            # With several nodes, the job may already have ended, so wait for the lighthouse's first outcome.
             if self._plan.max_nodes == 1 or self._last_known is not None:
                 yield self._start(name, group)
         elif group.state is _State.RUNNING and status is not None and name in status.obsolete:
@@ -463,6 +469,7 @@ class NodeMachine:
             return None
         if view.outcome is JobOutcome.STOPPED:
             return STOPPED
+        # Epoch 0 means that the lighthouse is unreachable, so the other nodes' result is unknown.
         return FAILED if status.epoch or self._plan.max_nodes == 1 else LOST_PEERS
 
     def _unsaved_groups(self, view: OutcomeView) -> list[str]:

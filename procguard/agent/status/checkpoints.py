@@ -2,6 +2,9 @@
 
 ``FactCollector`` polls this for the job's report. It reads from the newest checkpoint back to one that is
 already known or precedes the launch, and then counts the new ones from the oldest on.
+
+A checkpoint's *number* counts the checkpoints that its directory has had, including deleted ones. A script
+can run several *trainings* in turn, each with its own directory, steps and numbers.
 """
 
 from __future__ import annotations
@@ -56,5 +59,6 @@ def with_new_checkpoints(
             written += max(1, checkpoint.number - number_before)
             listed = (*listed, checkpoint)[-CHECKPOINTS_MAX:]
         previous = checkpoint
+    # A later training that has no checkpoint yet still has that of the training before it.
     newest = previous if found or earlier_steps else None
     return replace(facts, checkpoint=newest, checkpoints=listed, checkpoints_written=written)

@@ -158,6 +158,8 @@ class FactCollector:
 
     def _list_checkpoints(self, *, is_last: bool) -> None:
         recorder = self._recorder
+        # A script can run several trainings in turn, each with its own directory and its steps counted from
+        # 0.
         path, earlier_steps = self._training or Training(locate(recorder.directory), 0)
         interval_s = BUCKET_S if isinstance(path, BucketUrl) else DIRECTORY_S
         if time.monotonic() < self._listed_at + interval_s and not is_last:

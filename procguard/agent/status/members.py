@@ -1,4 +1,8 @@
-"""Derives a job's nodes, its spares and the awaited rank from the lighthouse's status. Does no I/O."""
+"""Derives a job's nodes, its spares and the awaited rank from the lighthouse's status. Does no I/O.
+
+Without replicas, the lighthouse's members are the launchers, and those outside the current round are spares.
+The states up to ``SUSPECT`` are those of members that have neither failed nor left.
+"""
 
 from __future__ import annotations
 

@@ -32,6 +32,7 @@ def remove(directory: Path) -> None:
 
 def _holds_logs(path: Path) -> bool:
     """Return whether this is a run directory with files of workers, or one that its agent chose to keep."""
+    # An agent removes its lock file when it ends, and the whole directory unless the user may need it.
     was_kept = (path / "events.jsonl").exists() and not (path / "agent.lock").exists()
     return was_kept or any(path.glob("attempt_*/*/*"))
 

@@ -78,6 +78,7 @@ class WorkerHook:
 
     def begin_round(self) -> None:
         """Delete the sockets and other files that the previous round's hooks left behind."""
+        # Their names begin with a local rank. The store's socket and the log of source files must stay.
         for path in self._directory.glob("[0-9]*") if self._directory else ():
             path.unlink(missing_ok=True)
 
@@ -110,6 +111,7 @@ class WorkerHook:
         """Return False if the hook in ``pid`` has stopped, e.g. because the script closed its socket."""
         for path in self._directory.glob(f"*-{pid}.sock") if self._directory else ():
             try:
+                # Any request will do, because only a refused connection shows that the hook has stopped.
                 query_hook(path, "import count", 0.1)
             except OSError as error:
                 return not isinstance(error, ConnectionRefusedError)

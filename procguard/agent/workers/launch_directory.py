@@ -28,6 +28,10 @@ def launch_directory() -> Iterator[None]:
 
 
 def _create(stack: ExitStack) -> str:
+    """Create the directory, and a process that removes it if the launcher is killed.
+
+    That process waits for its stdin to close. On a normal exit, ``stack`` kills it and removes the directory.
+    """
     path = os.path.abspath(tempfile.mkdtemp(prefix="procguard_"))
     stack.callback(cleanup_program.remove, Path(path))
     # With its own session and without process tags, it survives a kill of the launcher's group or tree.
@@ -41,6 +45,7 @@ def _create(stack: ExitStack) -> str:
         start_new_session=True,
     )
     stack.callback(stack.enter_context(cleaner).kill)
+    # If inherited, this would tell the workers that an enclosing launcher prints their failures.
     os.environ.pop(NARRATED.name, None)
     os.environ[LAUNCH_DIRECTORY.name] = path
     stack.callback(os.environ.pop, LAUNCH_DIRECTORY.name, None)

@@ -6,6 +6,10 @@ A report comes from ``hook.import_log``. Each of its ``modules`` is a name, a fi
 ``changes``, which lists the environments in which the imports ran. ``own`` names the user's modules, which
 are never preloaded. A *volatile* environment variable differs between workers or restarts, so no preloaded
 module may read it.
+
+A *patch* is something that the script did between its imports, such as replacing a function in a package. The
+standby never runs the script, so it leaves out the modules that were imported afterward. ``standby`` calls
+``add``, sends ``request()``, and enters the modules that the standby rejects in ``unsafe``.
 """
 
 from __future__ import annotations
@@ -119,6 +123,8 @@ class Plan:
             if name in ORDER_SENSITIVE_PACKAGES:
                 yield Patch(f"{name} must be imported first"), position
         for module, file, source, source_file, position in report.get("patches", ()):
+            # ``module`` holds code from ``source``. That matters only if the standby would import the module
+            # without the source.
             is_own = source.partition(".")[0] in ("__main__", *self._user_modules) or not is_installed(
                 source_file
             )
@@ -159,6 +165,7 @@ class Plan:
         skipped.update(*(later for patch, later in self.patches.items() if patch.module not in self.unsafe))
         for name, (file, change) in self._modules.items():
             parts = name.split(".")
+            # Importing a module also imports its parent packages, so none of them may be skipped.
             if skipped.isdisjoint(".".join(parts[: count + 1]) for count in range(len(parts))):
                 if change != changes[-1]:
                     changes.append(change)

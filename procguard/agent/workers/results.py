@@ -148,6 +148,7 @@ class RoundState:
         error = read_error(files.error_file) if files.error_file else None
         if end.exit is None:
             return None
+        # ``OPERATOR`` is an exit that was requested, here by the agent.
         by_agent = end.exit.kind is ExitKind.OPERATOR and not end.hang_reason
         if by_agent and (error is None or error.written_at > self._stop_began_at):
             return None

@@ -55,6 +55,7 @@ class RunDirectory:
         content = {
             "run_id": record.run_id,
             "boot_id": proc.boot_id(),
+            # ``_read`` names these six fields of the round.
             "round": [*record.round[:3], [list(node) for node in record.round.nodes], *record.round[4:6]],
             "finished": sorted(record.finished),
         }

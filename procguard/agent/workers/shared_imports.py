@@ -60,6 +60,7 @@ class SharedImports:
         self.nodes: Mapping[str, NodeImports] = {}
         self._place = directory / LEASE_DIRECTORY
         self._key = key
+        """Identifies the job and its command, because another job may have left files in the directory."""
         self._versions: dict[str, tuple[int, int]] = {}
         self._modified_at: dict[str, int] = {}
         self._own: _Publication | None = None
@@ -109,6 +110,7 @@ class SharedImports:
                     os.utime(self._place / f"{PREFIX}{own.position}")
             with suppress(OSError):
                 for name in os.listdir(self._place) if self._is_reading else ():
+                    # A name with a suffix is a write in progress.
                     if name.startswith(PREFIX) and "." not in name:
                         self._read(name)
             if self._closed.wait(POLL_S):

@@ -4,6 +4,10 @@ A *standby* process imports the packages in advance, and later forks the new wor
 the workers are started from scratch (a *cold start*).
 
 A spare node has no workers to learn from, so it *borrows* the imports that the other nodes have published.
+
+The *hook*, ProcGuard's code in each worker, reports the imports. ``Plan`` merges them into a list of modules,
+and ``hook.preload`` imports those and names the *unsafe* ones, which a fork cannot share. A node's *position*
+is its replica and its rank within that replica.
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ class Standby:
         is_default: Whether to stay quiet and yield the CPU, because the user has not asked for a standby.
 
     Attributes:
-        duty: set by the agent's thread.
+        duty: whether to import, pause, or free the memory. The agent's thread sets it from ``warm_policy``.
         has_forked: whether any worker of the current attempt is warm.
     """
 
@@ -87,6 +91,7 @@ class Standby:
         self._is_forking = False
         self._is_ready = False
         self._is_awaited = False
+        """Whether a restart is waiting for the lock, in which case the standby must not rest."""
         self._lock = threading.Lock()
         """Held while the standby imports, and while this node's workers restart."""
         self._closed = threading.Event()
@@ -179,6 +184,7 @@ class Standby:
 
     def _run(self) -> None:
         """Poll the workers until their imports have settled, and preload those. Repeat after a change."""
+        # The workers' import counts at the last poll, and when the plan was last updated.
         previous = None
         learned = None
         polls = 0
@@ -230,12 +236,14 @@ class Standby:
         """On a spare, preload what the other nodes have published."""
         nodes = self._shared.nodes if self._shared else {}
         was_killed = self._needs_preload or (self._process is not None and self._process.has_exited)
+        # ``SharedImports`` replaces the mapping on every change, so the same object means no change.
         if len(nodes) < NODES_MIN or (nodes is self._borrowed and not was_killed):
             return
         with self._lock:
             # Start over, because variables can appear to differ while some nodes are still importing.
             plan = Plan(self._command, self._packages)
             variables = plan.add_nodes(list(nodes.values()))
+            # What was unsafe is still unsafe, so keep the process and those findings.
             if self._plan and plan.is_as_strict_as(self._plan) and not was_killed:
                 plan.unsafe = self._plan.unsafe
             else:

@@ -74,6 +74,7 @@ class StandbyProcess:
         answer = select.poll()
         answer.register(self._control, select.POLLIN)
         for _ in range(round(IMPORT_TIMEOUT_S / SLICE_S)):
+            # If the standby has to wait for a CPU during this slice, it is competing with the workers.
             waited_s = self._waited_s()
             if answer.poll(SLICE_S * 1000):
                 return self._receive()
@@ -131,6 +132,7 @@ class StandbyProcess:
                 if problem := self.call(request, FORK_TIMEOUT_S, [*fds, theirs.fileno()]):
                     raise OSError(problem)
             ours.settimeout(FORK_TIMEOUT_S)
+            # The worker sends its PID. The standby has forked twice, so the launcher is now its parent.
             process = MainProcess.reparented(channel.receive(ours))
             with suppress(OSError):  # if the worker has died, normal exit handling reports it
                 channel.send(ours, "start")

@@ -93,6 +93,7 @@ class StoreHost:
 
         Call this before any node restarts its workers.
         """
+        # A request may be waiting for torch to import. Killing the subprocess ends it and frees the lock.
         while not self._lock.acquire(timeout=BUSY_TIMEOUT_S):
             self._kill()
         try:
@@ -160,6 +161,7 @@ class StoreHost:
             )
 
     def _call(self, request: dict[str, Any] | None, timeout_s: float) -> str:
+        """Send a request to ``hook.store_program``, and return its error or "". None closes the store."""
         assert self._control is not None
         try:
             self._control.settimeout(timeout_s)

@@ -74,6 +74,7 @@ class WarmPolicy:
         self._plan = plan
         self._facts = Facts()
         self.is_default = plan.warm_restart is None
+        """Whether the user has not asked for a standby, which then must not take resources from training."""
         self.has_snapshot = False
         self.decision = Decision()
         self._has_memory = False
@@ -84,6 +85,7 @@ class WarmPolicy:
         self._facts = facts
         had_snapshot = self.has_snapshot
         self.has_snapshot |= facts.has_snapshot
+        # A running standby's memory is already missing from ``spare_bytes``, so it needs no further room.
         may_have_standby = had_snapshot or self._is_warm or not self._has_begun
         if self._has_memory and may_have_standby:
             self._has_memory = facts.spare_bytes >= 0

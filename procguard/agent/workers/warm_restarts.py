@@ -38,6 +38,7 @@ class WarmRestarts:
         snapshots = self._snapshots
         self.facts = Facts(
             has_stepped=has_stepped,
+            # With ``has_stepped=False``, ``has_saved`` does not assume that a step has saved anything.
             has_snapshot=policy.has_snapshot or (has_stepped and snapshots.has_saved(has_stepped=False)),
             may_restart=may_restart,
             spare_bytes=_spare_bytes(),
@@ -54,6 +55,9 @@ class WarmRestarts:
         standby = self._standby
         policy.decision = decision
         with standby.starting(starts, policy.obstacle, is_trial=policy.tries_attempts) as forker:
+            # The node of rank 0 hosts the store, whose process would otherwise import torch while all ranks
+            # wait. ``tries_attempts`` means that a failure before the first step is retried with new
+            # processes.
             first = starts[0].environment
             if forker and policy.tries_attempts and first.get("RANK") == "0" and first["WORLD_SIZE"] != "1":
                 yield partial(self._fork_with_store, forker, starts[0])
