@@ -51,6 +51,7 @@ def install() -> None:
         from . import teardown
 
         atexit.register(teardown.skip_collection_after_exception)
+    # The prefix of this worker's files is the launcher's private directory, followed by the local rank.
     is_local_rank_0 = settings["prefix"].endswith("/0")
     if is_local_rank_0:
         from . import joining, sources

@@ -34,15 +34,18 @@ def _patch(module: Any) -> None:
     wait = baton.wait
 
     def acquire_or_take_over(self: Any) -> bool:
+        """Return whether this process must build. After False, PyTorch waits until its file is gone."""
         try:
             file = open(f"{self.lock_file_path}.procguard", "ab+", buffering=0)  # noqa: SIM115
             has_waited = _lock(file)
         except OSError:  # the file system has no locks
             return bool(try_acquire(self))
+        # A builder clears the marker before it unlocks, so one that is still here was left by a crash.
         if os.pread(file.fileno(), len(BUILDING), 0) == BUILDING:
             with suppress(FileNotFoundError):
                 os.unlink(self.lock_file_path)
         elif has_waited or os.path.exists(self.lock_file_path):
+            # Another worker has just finished the build, or a process outside procguard-run owns the file.
             file.close()
             return False
         file.truncate(0)

@@ -3,6 +3,8 @@
 This module runs inside each worker. When rank 0 is about to start the store's server on ``MASTER_PORT``, it
 asks the agent to start the server, and connects as a client instead. The port stays free until then, so a
 script that does not use torch's store can bind it for another purpose.
+
+``agent.workers.store_host`` is the agent's side.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ class DefaultStore:
             if not (is_default and given.get("is_master")):
                 initialize(store, *args, **kwargs)
                 return
+            # ``init_process_group`` sets ``multi_tenant``, which allows several stores to share one server.
             if (given.get("multi_tenant") and self._ask_agent_to_host(given)) or not try_serve(store, given):
                 initialize(store, **{**given, "is_master": False})
             self._has_opened_store = True

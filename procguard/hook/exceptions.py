@@ -90,6 +90,7 @@ class ExceptionLog:
         if exception is None and (logged := self._logged):
             (exception, progress_then) = logged
             progress_now = self._get_progress()
+            # A collective that began after the exception has completed, so the script has recovered.
             has_continued = any(
                 done > progress_then.get(group, (0, 0))[0] for group, (_, done) in progress_now.items()
             )
@@ -142,6 +143,7 @@ class ExceptionLog:
         is_os_exit = name == "_exit"
         if os.getpid() == self._pid and (is_os_exit or threading.current_thread() is threading.main_thread()):
             with suppress(Exception):  # never prevent the script from exiting
+                # Skip this method and ``ExitFunction``, to begin at the caller of the exit function.
                 stack = stacks.stack_of(stacks.walk(sys._getframe(2)))
                 self._exit = stack, self.describe(sys.exc_info()[1], "now")
                 if is_os_exit:

@@ -67,6 +67,7 @@ class FlightRecorder:
         self._members: dict[str, list[int]] = {}
         """Global ranks by group name. Retained after ``destroy_process_group``."""
         self._is_active = False
+        """Whether ``torch.distributed`` is known to be loaded, so that its dump functions can be called."""
         self._has_failed = False
         self._compiled_at = 0.0
         self._compile_until = float("inf")
@@ -101,6 +102,7 @@ class FlightRecorder:
         try:
             if finds_groups:  # takes time in proportion to the world size
                 self._find_groups()
+            # The first argument leaves out the individual collectives, which keeps this dump cheap.
             statuses = [
                 json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions("_json")
             ]
@@ -153,6 +155,7 @@ class FlightRecorder:
             # Resolving call stacks imports torch._inductor.codecache, which takes seconds. Omit the stacks
             # unless that module is already loaded.
             with_stacks &= "torch._inductor.codecache" in sys.modules
+            # The arguments are includeCollectives, includeStackTraces and onlyActive.
             traces = [pickle.loads(dump(True, with_stacks, False)) for dump in self._dump_functions("")]
             entries: dict[str, list[Any]] = {}
             for entry in (entry for trace in traces for entry in trace.get("entries", ())):
@@ -197,6 +200,7 @@ class FlightRecorder:
 
 
 def _summarize(entries: list[Any]) -> dict[str, Any]:
+    """Return one group's ``last`` and ``calls``, as ``agent.hangs.evidence.Group`` defines them."""
     if not entries:
         return {"last": 0, "calls": []}
     # A group that was destroyed and created again keeps its name but gets a new ID.

@@ -38,6 +38,7 @@ def locate() -> tuple[int, int] | None:
 
         runtime = ctypes.addressof(ctypes.c_char.in_dll(ctypes.pythonapi, "_PyRuntime"))
         state = ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyThreadState_Get", ctypes.pythonapi))()
+        # The offsets depend on the Python version, so search for known values: this thread holds the GIL.
         start = struct.pack("LP", round(sys.getswitchinterval() * 1e6), state)
         return (
             runtime + _read("self", runtime, RUNTIME_SCAN_BYTES).index(start),

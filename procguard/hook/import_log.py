@@ -89,7 +89,12 @@ class ImportLog:
         return sum(name in sys.modules for name in self._names.copy())
 
     def report(self) -> dict[str, Any]:
-        """Return the log for ``preload_plan``. A *position* in it is a number of preceding modules."""
+        """Return the log for ``preload_plan``. A *position* in it is a number of preceding modules.
+
+        ``own`` names the user's modules, and ``final`` is the environment's difference by now. ``patches``
+        (code put into another package) and ``barriers`` (changes to the process) each have the position from
+        which imports may depend on them.
+        """
         modules = []
         own = self._stubs()
         positions = {}
@@ -151,7 +156,11 @@ def _process_state() -> object:
 
 
 def _patches(positions: dict[str, int]) -> list[list[Any]]:
-    """List the modules that hold another package's code, which is no older than either module."""
+    """List the modules that hold another package's code, each with the earliest position of that patch.
+
+    The time of a patch is unknown, but it cannot precede the import of either module, or the line of the
+    script that defines the code.
+    """
     found = [
         (
             module,

@@ -7,6 +7,9 @@ Runs inside the worker, and writes these files to the agent's private directory:
 - ``PREFIX-PID.threads``: the ID of the thread that handles ``HOOK_SIGNAL``, and the GIL's memory address. If
   the worker hangs, the agent reads the memory at that address to find the thread that holds the GIL.
 - ``PREFIX-PID.json``: the worker's state at an uncaught exception, or otherwise at exit.
+
+The thread in ``monitor`` calls the query methods on the agent's request, and ``agent.hangs.probe`` reads the
+files.
 """
 
 from __future__ import annotations
@@ -235,6 +238,7 @@ class Inspector:
             groups = self._recorder.groups(with_stacks=with_stacks) if is_held else None
             return {
                 "groups": groups,
+                # "0" is the default process group, which the recorder still lists after it was destroyed.
                 "has_left": "0" in (groups or {}) and not self._recorder.is_initialized(),
             }
 
@@ -276,6 +280,7 @@ class Inspector:
             return {}
         stack = stacks.stack_of(stacks.walk(stacks.current_frames().get(self._main_thread)))
         is_pending = any(enqueued > completed for enqueued, completed in self._collective_counts().values())
+        # An empty ``wait`` means waiting for unknown peers, and None means not waiting.
         return {"by_watchdog": True, "stack": stack, "wait": {} if is_pending else None}
 
     def _exit(self) -> None:
@@ -289,6 +294,7 @@ class Inspector:
             self._record_uncaught(error)
         self._record_exit(is_os_exit=False)
         self._has_exited = True
+        # Never released, so that the hook's thread cannot be inside torch while the interpreter shuts down.
         self._lock.acquire(timeout=LOCK_TIMEOUT_S)
 
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
+# At run time, this package also finds the modules of ``procguard.system`` (see ``__init__``).
 if TYPE_CHECKING:
     from procguard.system.after_import import after_import
 else:

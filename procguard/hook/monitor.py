@@ -34,6 +34,7 @@ class Monitor:
             flight_recorder.turn_on()
         self._imports = ImportLog() if settings["log_imports"] else None
         self._waits = WaitCounts(self._inspector.has_pending_call)
+        """Samples how often this rank waits for the others, which reveals a straggler."""
         self._counters: list[str] = []
         """The flight recorder's counters at the last report. Any change counts as progress."""
 
@@ -133,6 +134,11 @@ class Monitor:
                 channel.send(connection, imports.count if request == "import count" else imports.report())
 
     def _report_progress(self) -> None:
+        """Tell ``agent.hangs.detector`` if a collective has run, or the process group is gone.
+
+        ``collectives`` is True in the first case and False in the second. ``is_state`` alone reports that
+        this process is not paused, without counting as progress.
+        """
         if self._settings.get("is_exec") and self._send(collectives=False) and self._send(is_state=True):
             del self._settings["is_exec"]
         counters = self._inspector.counters() if self._settings["diagnose"] else []

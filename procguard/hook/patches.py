@@ -15,6 +15,7 @@ from typing import Any
 HARMLESS_MODULES = ("sys", "warnings", "threading", "__main__", "__mp_main__")
 """Programs are meant to install their hooks in these."""
 _class_module = vars(type)["__module__"].__get__
+"""Reads a class's ``__module__`` without running any code of its metaclass."""
 
 
 def foreign_code() -> Iterator[tuple[str, str, int]]:

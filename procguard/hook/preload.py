@@ -81,6 +81,7 @@ class Preloader:
         self._changed_module_path = ""
         self._unchecked: list[str] = []
         self._importing: list[str] = []
+        """The stack of imports in progress. Each observed effect is attributed to the last one."""
         self._importers: dict[str, set[str]] = {}
         self._unsafe: dict[str, str] = {}
         self._user_modules: set[str] = set()
@@ -92,7 +93,12 @@ class Preloader:
         self._ignore_python_rng = False
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
-        """Import the modules in ``plan``. Returns the unsafe ones, each with a reason."""
+        """Import the modules in ``plan``. Returns the unsafe ones, each with a reason.
+
+        ``agent.workers.preload_plan`` builds the plan. Each module has an index into ``changes``, the
+        environments in which the workers imported. ``own`` names the user's modules, and ``volatile`` the
+        environment variables that differ between workers or restarts.
+        """
         self._changed_module_path = self.changed_module()
         self._user_modules = set(plan["own"])
         self._packages = plan["packages"]
@@ -135,6 +141,7 @@ class Preloader:
         changes = dict(changes)
         own_path = sys.path[:]
         given = changes.pop(SYS_PATH_KEY, None)
+        # An import that draws random numbers changes the results only if the script had already set a seed.
         self._ignore_python_rng = not changes.pop(SEEDED_KEY, None)
         path = list(dict.fromkeys([*(given.split("\0") if given else ()), *own_path]))
         sys.path[:] = path
@@ -146,6 +153,7 @@ class Preloader:
         except BaseException as error:  # noqa: BLE001 - an import can raise anything, including SystemExit
             self._unsafe.setdefault(name, f"{name} cannot be imported in the standby ({error!r})")
         self.changes.update(environment_diff(before, dict(os.environ)))
+        # Keep what the import has added to the path. The script adds its own entries again when it runs.
         prepended = list(takewhile(lambda entry: entry not in path, sys.path))
         sys.path[:] = [
             *prepended,
@@ -252,6 +260,7 @@ class Preloader:
         self._record_importer(name)
         if name in sys.modules:
             return original(name, *args)
+        # A submodule depends on its package, so it is unsafe if the package is.
         self._importers.setdefault(name.rpartition(".")[0], set()).add(name)
         self._record_new_resources()
         # Checking for side effects is slow, so check only when an import enters or leaves a package.

@@ -4,6 +4,10 @@ The standby runs the same command line as the workers, but blocks inside ``sitec
 returns from ``sitecustomize``, so the interpreter runs the script exactly as in a cold start. A double fork
 reparents the worker to the ``procguard-run`` agent, which is a subreaper and monitors it like any other
 worker.
+
+``agent.workers.standby_process`` sends the requests. One with ``modules`` asks for imports (see ``preload``),
+and any other for a worker. A worker *on trial* checks at its first step that the script has not changed an
+environment variable that a preloaded module had read (see ``trial``).
 """
 
 from __future__ import annotations
@@ -57,6 +61,8 @@ class Standby:
         self._control.set_inheritable(False)
         self._preloader = Preloader()
         self._final: dict[str, str | None] = {}
+        """The environment variables that the script had changed in a cold worker by the time it trained."""
+        # If memory runs out, the kernel should kill the standby before any worker.
         self._oom_score = _swap_oom_score(OOM_SCORE_MAX)
 
     def run(self) -> None:
@@ -126,6 +132,8 @@ class Standby:
         _reopen_streams()
         for directory in self._preloader.directories:
             os.makedirs(directory, 0o700, exist_ok=True)
+        # The script's arguments can differ per worker. They are the end of the command, and their number is
+        # fixed.
         sys.argv[1:] = request["command"][len(request["command"]) - len(sys.argv) + 1 :]
         self._reseed()
         if request["is_trial"]:

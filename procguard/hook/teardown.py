@@ -24,6 +24,7 @@ def skip_collection_after_exception() -> None:
     This exit handler changes nothing if an object needs its finalizer, as an open gzip file does.
     """
     trace = getattr(getattr(sys, "last_value", None), "__traceback__", None)
+    # Only the traceback of an uncaught exception begins in the outermost frame.
     if trace is None or trace.tb_frame.f_back is not None:
         return
     objects = gc.get_objects()

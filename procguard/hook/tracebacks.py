@@ -35,6 +35,7 @@ def install(prefix: str, launchers_python: str | None = None) -> None:
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         if is_quiet and isinstance(error, KeyboardInterrupt):
             return
+        # Print normally in a forked child, or if the agent has exited and can no longer print the message.
         is_worker = (os.getpid(), os.getppid()) == (pid, agent)
         if is_quiet and is_worker and error_file and _is_a(error, "ProcGuardError"):
             with suppress(OSError):
@@ -63,6 +64,7 @@ def _is_a(error: BaseException, name: str) -> bool:
 
 
 def _needs_usage_code(error: BaseException) -> bool:
+    # Python sets ``last_value`` only for an uncaught exception, and ``ps1`` only in an interactive session.
     is_fatal = getattr(sys, "last_value", None) is error and not hasattr(sys, "ps1")
     has_manager_hook = getattr(sys.modules.get("procguard.client.uncaught"), "_previous_hook", None)
     return is_fatal and not has_manager_hook and _is_a(error, "UsageError")

@@ -29,6 +29,8 @@ def detect_wait_for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[st
 
     PyTorch's flight recorder misses these cases. Returns the fields of an ``evidence.Wait``, or None if the
     thread is not waiting. Pass ``is_blocked=False`` if the frames come from a traceback.
+
+    An empty dictionary means that the thread waits for unknown peers.
     """
     for frame, _ in reversed(frames):
         name = frame.f_code.co_name if frame.f_code.co_filename.endswith(C10D) else ""
@@ -84,6 +86,7 @@ def _is_native_wait(frame: FrameType, line: int) -> bool:
     """
     before = linecache.getline(frame.f_code.co_filename, (line or 0) - 1).rstrip()
     text = linecache.getline(frame.f_code.co_filename, line or 0).rstrip()
+    # If the thread sleeps in a polling loop, the loop's condition shows what it waits for.
     loop = _POLLING_LOOP.match(f"{before}\n{text}")
     for receiver, method in _NATIVE_CALL.findall(loop[1] if loop else text):
         if method == "wait":

@@ -35,6 +35,7 @@ class NcclBlocking:
         if self._position != previous:
             return {}
         calls = [call for group in groups.values() for call in group["calls"] if call["is_pending"]]
+        # The collectives are the functions of ``torch.distributed`` that have an ``async_op`` argument.
         if frame.f_code.co_filename.endswith(C10D) and "async_op" in frame.f_code.co_varnames:
             if calls:
                 return {"is_blocked": True}

@@ -1,4 +1,8 @@
-"""Loads ``procguard-run``'s worker hook, and then the ``sitecustomize`` module that this one shadows."""
+"""Loads ``procguard-run``'s worker hook, and then the ``sitecustomize`` module that this one shadows.
+
+The launcher puts this directory first in ``PYTHONPATH``, so Python imports this file at startup. The hook is
+loaded by path under a private name, because the worker's interpreter may not have ProcGuard installed.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ def _load() -> None:
         if importlib.util.find_spec(__name__):
             importlib.import_module(__name__)
     finally:
+        # The import of this file fails unless it leaves a module under this name.
         sys.modules.setdefault(__name__, module)
 
 
