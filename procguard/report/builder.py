@@ -67,6 +67,7 @@ class RecordBuilder:
         self.cursor = Cursor("", 0)
         self.is_inherited = False
         self._token = token
+        """The name of this launcher's own feed."""
         self._is_renumbered = False
         """Whether attempt 0 continues a launch, because all nodes that knew the count were lost."""
         self._entries: deque[Entry] = deque(maxlen=ENTRIES_MAX)
@@ -144,6 +145,7 @@ class RecordBuilder:
         gap_s = at - (self.record.accounted_at or at)
         text = f"no progress for {format_duration(self._idle_s)}"
         self.add(FeedEvent(EventKind.STALL, text=text, seconds=self._idle_s), at)
+        # The rest of the gap was neither idle nor steps. Report it as a declared pause, which is not lost.
         busy_s = max(0.0, gap_s - self._idle_s - (step - self.record.step) * self.record.step_s)
         self.add(FeedEvent(EventKind.COMMIT, step, seconds=self.record.declared_s + busy_s), at)
 
@@ -152,7 +154,13 @@ class RecordBuilder:
         self._add(Entry(self._token, self.cursor.position + 1, at, event))
 
     def merge(self, stored: LaunchRecord) -> bool:
-        """Return whether ``stored`` describes this launch. If it knows more of the past, continue it."""
+        """Return whether ``stored`` describes this launch. If it knows more of the past, continue it.
+
+        Without replicas, only a restart can continue a stored record, which knows more if this node has
+        missed the first attempt. With replicas, two records are of one launch if they share a feed or an
+        incarnation. The stored one then knows more if this node has missed the first feed or its first
+        events.
+        """
         own = self.record
         if self._token in stored.feeds:
             return True
@@ -184,6 +192,7 @@ class RecordBuilder:
 
     def _add(self, entry: Entry) -> None:
         apply(self.record, entry)
+        # Ordinary commits have no number. Each replaces the last, so that they do not fill the buffer.
         if entry.number is None:
             self._commit = entry
             return

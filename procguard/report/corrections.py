@@ -2,6 +2,9 @@
 
 Such facts are a failure or departure that only one node has seen (a ``NodeEvent``), time lost to stragglers,
 and what the end of the launch reveals. A failure is *inferred* if a node was merely found to be missing.
+
+An incident's ``back_s`` is the time until its recovery, or None while it lasts. A *server* is the token and
+the host of the launcher that runs the lighthouse.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ def _add_failure(record: LaunchRecord, event: NodeEvent) -> None:
         return  # it is counted, but no longer listed
     failure = Incident(f"{event.attempt}/node", "failure", event.at, event.step, "", event.hosts, event.cause)
     if endings:
+        # Both incidents were followed by the same restart, so they show the same times and loss.
         first = endings[0]
         failure = replace(failure, at=first.at, back_s=first.back_s, back_step=first.back_step)
         failure = replace(failure, lost_s=first.lost_s, steps_lost=first.steps_lost)

@@ -32,6 +32,7 @@ def record_failed_start(directory: str, began_at: float, error: str, facts: Fact
         began_at=began_at,
         updated_at=time.time(),
         outcome="failed",
+        # ``store`` ignores a record that names no source of events.
         feeds=[SHARED_SUFFIX],
         facts=facts,
         start_error=clipped(error),
@@ -43,12 +44,14 @@ def _store(directory: str, record: LaunchRecord) -> None:
     with suppress(OSError, ValueError, UsageError):  # the launch's own error is the one to show
         storage = storage_at(locate(directory), store.RETRY_S)
         lease = read_lease(locate(directory))
+        # The lease names the node that hosts the job's lighthouse. If it is held, that job may be running.
         if lease is not None and lease.address and not lease.is_released:
             return
         names = store.launch_names(storage)
         previous = store.read_launch(storage, names[-1]) if names else None
         if previous:
             is_in_use = previous.outcome is None and record.updated_at - previous.updated_at < IN_USE_S
+            # A record that was written since this launch began is another node's account of it.
             if is_in_use or previous.updated_at >= record.began_at:
                 return
             record.previous_step = previous.interrupted_step

@@ -37,13 +37,17 @@ class LaunchState:
         self.lock = threading.Lock()
         self.warnings: dict[str, str] = {}
         self.own_facts: dict[str, Any] = {}
+        """The fields of ``Facts`` that this node has set. The others keep the values in the record."""
         self.delivered: list[str] = []
         """The keys of the alerts that the webhook has received."""
         self.node_events: deque[NodeEvent] = deque(maxlen=NODE_EVENTS_MAX)
+        """Failures and departures that only one node has seen. Adding one twice changes nothing."""
         self.previous_step: int | None = None
+        """The step at which the previous launch was interrupted: 0 if it finished, and None if unknown."""
         self.earlier_launches_s = 0.0
         self.reached_step = 0
         self.saved_step: int | None = None
+        """The step from which a stopped job resumes. The steps from there to ``reached_step`` are lost."""
         self.server: tuple[str, str] | None = None
         """The token and host of the launcher that runs the lighthouse."""
         self.outcome: Outcome | None = None
@@ -62,6 +66,7 @@ class LaunchState:
         with self.lock:
             self.add_node_events(self.builder.record, is_final=False)
             record = deepcopy(self.builder.record)
+            # These corrections assume that no further event follows, so they change only the copy.
             if self.ended_at is not None:
                 if self.outcome == "finished":
                     corrections.add_lost_server(record, self.server, self.reached_step)

@@ -56,7 +56,9 @@ class Incident(Struct, frozen=True):
     root_cause: Text = ""
     """The launcher's diagnosis."""
     line: Text = ""
+    """The line of source code at which the replica failed or stalled, if known."""
     remaining: UInt63 = 0
+    """How many of the job's ``replicas`` were still training."""
     replicas: UInt63 = 0
     back_s: Time | None = None
     """The time from ``at`` until the job committed a step with the replica, or any step after a stall."""
@@ -147,6 +149,7 @@ class Pause(Struct):
     steps: UInt63 = 0
     """Commits that were reported during the pause."""
     needs_quorum: bool = False
+    """Whether a replica has dropped out, and no quorum has formed since."""
     has_joins: bool = False
     keys: set[str] = set()
     """The incidents that are charged for it."""
@@ -206,6 +209,7 @@ class LaunchRecord(Struct):
     """The last feed's total of declared pauses."""
     step_s: Time = 0.0
     timed_steps: UInt63 = 0
+    """The number of steps in ``step_s``, which is a moving average of the step time."""
     early_notes: Annotated[dict[str, Note], _BOUNDED] = {}
     """The diagnoses that arrived before their failure, by replica."""
     takeover: Pause | None = None

@@ -127,6 +127,8 @@ class Recorder:
         self._send(described(kind, replica, hosts, cause))
 
     def _send(self, note: FeedEvent) -> None:
+        # With replicas, a note comes back in the lighthouse's events, so all nodes apply it in the same
+        # order.
         if note.replica:
             self._queue(note)
             return
@@ -159,7 +161,11 @@ class Recorder:
             self._launch.is_orphaned = False
 
     def stands_by(self, *, is_job_running: bool) -> None:
-        """Call this periodically while this node is a spare of a job without replicas."""
+        """Call this periodically while this node is a spare of a job without replicas.
+
+        A spare is *orphaned* while no round runs. If no other node then writes the stored record, the spare
+        *inherits* it (see ``writer``).
+        """
         with self._launch.lock:
             self._launch.is_orphaned = not is_job_running
             # The nodes of the new round have the record.
@@ -344,6 +350,7 @@ class Recorder:
                 while answer is None and (left_s := deadline - time.monotonic()) > 0:
                     observer.transport.wait(left_s)
                     for message in observer.receive(try_decode):
+                        # The answer echoes the uptime, which matches it to this request.
                         if isinstance(message, FeedAnswer) and message.uptime_s == request.uptime_s:
                             answer = message
                 self._receive(answer)

@@ -2,6 +2,9 @@
 
 A *launch* is one run of ``procguard-run``. Its record has the losses within it. This module adds the losses
 between two launches, which are the downtime and the repeated steps, and groups all incidents by cause.
+
+In a record, ``observed_s`` runs from the first commit to ``accounted_at``, and ``productive_s`` is the part
+of it that counts as goodput. A *rewind* is the user's return to an earlier checkpoint between two launches.
 """
 
 from __future__ import annotations
@@ -128,6 +131,7 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
     observed_s = sum(record.observed_s for record in records)
     steps_lost = sum(record.steps_lost for record in records)
     trained = [record for record in records if record.first_commit_at is not None]
+    # The incidents from which each launch had not recovered. ``closed`` has removed that pause from its copy.
     last_keys = {record.began_at: record.pause.keys for record in stored if record and record.pause}
     for before, after in pairwise(trained):
         steps = 0 if after.first_step is None else before.step - after.first_step
@@ -145,6 +149,7 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         repeated_s = min(steps * before.step_s, before.productive_s)
         gap_s = (after.first_commit_at or 0.0) - (before.accounted_at or 0.0)
         if 0 < gap_s < RESUMED_WITHIN_S:
+            # The gap ends with the next launch's first commit, so it includes one useful step.
             useful_s = min(gap_s, after.step_s + max(0.0, -repeated_s))
             lost["restart"] += gap_s - useful_s
             observed_s = observed_s + gap_s

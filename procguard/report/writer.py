@@ -80,7 +80,12 @@ class RecordWriter:
         self._awaits_writer = False
         self._has_warned = False
         self._name = ""
+        """The launch's name in ``store``.
+
+        Empty until it is chosen, or while another job has the directory.
+        """
         self._serial = 0
+        """The number of the last write. Of a record's two stored copies, the higher number counts."""
         self._written_at = launch.origin
         self._earlier: dict[str, LaunchRecord | None] = {}
         self._stop = threading.Event()
@@ -149,6 +154,7 @@ class RecordWriter:
             has_changed = role != last_role or content != last_content
             has_record = directory and (cursor.feed or self._launch.is_orphaned)
             if has_record and (is_last or has_changed or time.monotonic() >= due_at):
+                # Another node may have written in the meantime, so ``_store`` must look the launch up again.
                 if role != last_role:
                     self._name = ""
                 last_role = role

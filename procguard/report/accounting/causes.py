@@ -3,6 +3,10 @@
 The lighthouse sees only that a rank has exited. A *note* is a launcher's diagnosis of that failure. An
 *origin* is the event for which a launcher has terminated healthy ranks. Both can arrive before or after the
 incident. A job without replicas has one member, whose name is empty.
+
+A *departure* is a graceful exit, which does not count as a failure. An ``UNSEEN`` failure is the inferred
+loss of a node. An incident's ``back_s`` is the time until its recovery, or None while it lasts. An event's
+``delay_s`` is how long the launcher held it before sending it.
 """
 
 from __future__ import annotations
@@ -33,7 +37,11 @@ NOTE_ERROR_S = 0.5
 
 
 def apply_note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
-    """Attach a launcher's diagnosis to its incident, or keep it until that incident arrives."""
+    """Attach a launcher's diagnosis to its incident, or keep it until that incident arrives.
+
+    ``event.seconds`` is how long the failure went undetected. A replica that is not a member has failed
+    outside training, which the lighthouse does not report.
+    """
     name = event.replica
     noted_at = at - event.delay_s
     began_at = max(record.began_at, noted_at - event.seconds)
@@ -69,6 +77,8 @@ def apply_origin(record: LaunchRecord, event: FeedEvent, noted_at: float) -> Non
 
 def apply_failed_start(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     """Count the failure, unless the lighthouse or another node of the replica reports it."""
+    # The attempt ran for ``event.seconds``. An incident since its start is the same failure, and the margin
+    # keeps the previous attempt's incident out.
     since = at - event.seconds + min(NOTE_ERROR_S, event.seconds / 2)
     own = (
         incident
@@ -94,6 +104,8 @@ def explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
         earlier_s = max(0.0, incident.at - note.began_at)
         back_s = None if incident.back_s is None else incident.back_s + earlier_s
         explained = replace(explained, kind="failure", at=incident.at - earlier_s, back_s=back_s)
+        # The time before the termination was counted as restart, but was spent detecting the hang. It is
+        # still in the open pause, or else already in the totals.
         if record.pause is not None and incident.key in record.pause.keys:
             parts = record.pause.seconds
         else:

@@ -2,6 +2,9 @@
 
 A *feed* is a numbered sequence of events, from one lighthouse or, without replicas, from one launcher. A new
 feed means that another node has taken over, so later events of earlier feeds are ignored.
+
+A *pause* is a gap between two commits whose time may be lost. To *settle* it is to add it to the totals,
+which cover the time up to ``accounted_at`` (see ``pauses``).
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ class Entry(NamedTuple):
     at: float
     event: FeedEvent
     server: tuple[str, str] | None = None
-    """See ``LaunchRecord.server``."""
+    """The token and host of the launcher that runs this feed's lighthouse."""
 
 
 def apply(record: LaunchRecord, entry: Entry) -> None:
@@ -75,6 +78,7 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
     record.min_replicas = event.min_replicas or record.min_replicas
     _apply_event(record, event, at)
     record.replicas = event.replicas or record.replicas
+    # If a storage outage has delayed the new lighthouse, that part of the takeover's pause is a stall.
     if record.outage is not None and record.takeover is not None:  # they arrive in either order
         blame_storage(record, record.takeover, *record.outage)
         record.takeover = None
@@ -103,6 +107,7 @@ def _apply_event(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         apply_failed_start(record, event, max(record.began_at, at - event.delay_s))
     elif event.kind in ORIGIN_KINDS:
         apply_origin(record, event, at - event.delay_s)
+    # What remains is a replica that has failed, left or been excluded.
     elif (failure := without_bystanders(record, event)) is not None:
         apply_dropout(record, failure, at)
 

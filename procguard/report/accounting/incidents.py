@@ -76,7 +76,10 @@ def retract_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
 
 
 def awaits_origin(incident: Incident) -> bool:
-    """Return whether the incident names a rank that its launcher may have terminated for another's sake."""
+    """Return whether the incident names a rank that its launcher may have terminated for another's sake.
+
+    The *origin* is the launcher's report of that other event, which ``causes`` then puts in its place.
+    """
     return incident.cause_kind is EventCause.RANK_TERMINATED and not incident.has_origin
 
 
@@ -86,7 +89,11 @@ def is_down(incident: Incident, replica: str) -> bool:
 
 
 def _key(record: LaunchRecord, event: FeedEvent) -> str:
-    """Return the key of a new incident, which every node derives identically."""
+    """Return the key of a new incident, which every node derives identically.
+
+    With replicas, all nodes read the lighthouse's *feed* of events, so the position in it is the key. Only a
+    job without replicas has an ``attempt``, within which its incidents are numbered.
+    """
     if not record.attempt:
         return f"{record.feeds[-1]}/{record.position}/{event.replica}"
     # Without replicas, each node has a feed of its own.

@@ -3,6 +3,10 @@
 Such an event becomes an incident, and begins a *pause* that lasts until the next commit. A *member* is a
 replica that is training. A job without replicas has one member, whose name is empty. A failure is *unseen* if
 it has to be inferred, because the node that would have reported it was lost.
+
+Each lighthouse has its own *feed* of events, so a member of an older feed has not been seen since a takeover.
+``record.accounted_at`` is normally the time of the last commit. A pause's ``keys`` are the incidents that pay
+for it. A *note* and an *origin* are a launcher's explanations of an incident (see ``causes``).
 """
 
 from __future__ import annotations
@@ -72,6 +76,7 @@ def apply_dropout(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     key = add_incident(record, event, began_at)
     if was_training:
         pause = open_pause(record, at)
+        # A failure during normal training discards the step in progress, so that step's time is repeated.
         if event.kind is EventKind.DEPARTURE or pause.seconds or stall:
             assign_time(pause, pause.category, began_at)
         else:
@@ -117,7 +122,11 @@ def add_unseen_failure(record: LaunchRecord, name: str, hosts: tuple[str, ...], 
 
 
 def without_bystanders(record: LaunchRecord, event: FeedEvent) -> FeedEvent | None:
-    """Return the event with the hosts at fault, or None if the record already includes its cause."""
+    """Return the event with the hosts at fault, or None if the record already includes its cause.
+
+    A *bystander* is a host or rank that dropped out only because another node of its replica was lost.
+    ``NOT_BACK`` means that some of a replica's ranks did not reconnect to a new lighthouse.
+    """
     name = event.replica
     member = record.members.get(event.replica)
     if name and not event.hosts:  # a new lighthouse knows the replica only from its peers' last quorum
@@ -144,6 +153,7 @@ def lost_hosts(record: LaunchRecord, name: str, member: Member) -> tuple[str, ..
     """
     if not name:  # only if no other node has seen steps, in which case the first one was the writer
         return member.hosts[:1]
+    # A server is the token and the host of the launcher that runs a lighthouse.
     previous = record.previous_server
     if previous is not None and previous != record.server and previous[1] in member.hosts:
         return (previous[1],)

@@ -3,6 +3,10 @@
 They divide the *pause* (the gap between two commits) into restart and healing, and reveal rollbacks and
 unreported failures. A *member* is a replica that is training. A job without replicas has one member, whose
 name is empty.
+
+Each lighthouse has its own *feed* of events, which lists a quorum's joins before the quorum. In a join,
+``text`` is the incarnation, and ``detail`` the replica that it heals from. A pause ``needs_quorum`` from a
+member's dropping out until the next quorum.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ def apply_join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     """Add a member. If it replaces an incarnation whose end was never reported, record that loss first."""
     name = event.replica
     known = record.members.get(event.replica)
+    # After a takeover, the new lighthouse reports the surviving members again.
     if known is not None and known.incarnation == event.text:
         known.feed = record.feeds[-1]
         known.hosts = known.hosts or event.hosts
@@ -70,11 +75,14 @@ def apply_quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if record.first_step is None:
         record.first_step = event.step
     record.step = max(before, event.step)
+    # A member that has not joined the new lighthouse by now was lost while no lighthouse was running.
     for name, member in list(record.members.items()):
         if name and member.feed != record.feeds[-1]:
             add_unseen_failure(record, name, lost_hosts(record, name, member), at)
+    # A returning replica may still have steps that the job had rolled back, which are then not lost.
     if not pause.needs_quorum:
         before += regain_steps(record, before, event.step)
+    # Unless the job was already interrupted, a new quorum means a joining replica or a failed step.
     if pause.needs_quorum or pause.is_takeover or pause.category == "stalls":
         assign_time(pause, pause.category, at)
     else:

@@ -6,6 +6,10 @@ to detect the incident. Its events divide it into categories, such as detection 
 steps that it committed.
 
 A rollback also turns the time of the repeated steps from productive into lost time.
+
+The record's totals cover the time up to ``accounted_at``, and a pause's ``seconds`` the time up to its
+``marked_at``. Its ``keys`` are the incidents that pay for it. It ``needs_quorum`` from a replica's dropping
+out until the next quorum. ``record.attempt`` is set only in a job without replicas.
 """
 
 from __future__ import annotations
@@ -57,6 +61,7 @@ def apply_commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     if pause is not None and pause.needs_quorum:  # the step preceded the failure, and its heartbeat was late
         pause.steps += steps
         return
+    # A commit's ``seconds`` is the running total of the pauses that the script has declared.
     declared_s = max(0.0, event.seconds - record.declared_s)
     record.declared_s = event.seconds
     if pause is not None:
@@ -87,6 +92,7 @@ def settle(record: LaunchRecord, pause: Pause, last_steps_s: float, at: float) -
     assign_time(pause, pause.category, at)
     parts = pause.seconds
     total_s = sum(pause.seconds.values())
+    # The categories are in order of time, so take the first steps from the front and the last from the back.
     deduct(parts, [*parts], pause.steps * record.step_s)
     deduct(parts, [pause.category, *reversed(parts)], last_steps_s)
     for category, seconds in parts.items():
@@ -96,6 +102,7 @@ def settle(record: LaunchRecord, pause: Pause, last_steps_s: float, at: float) -
         record.pauses = [*record.pauses, (began_at, began_at + sum(parts.values()))][-SPANS_MAX:]
     _advance(record, total_s - sum(parts.values()), pause.marked_at)
     if pause.is_takeover:
+        # Kept for ``blame_storage``, in case a launcher reports that the storage delayed the takeover.
         record.takeover = pause
 
 
@@ -167,7 +174,10 @@ def _advance(record: LaunchRecord, useful_s: float, at: float) -> None:
 
 
 def _charge(record: LaunchRecord, keys: set[str], category: str, seconds: float, steps: int = 0) -> None:
-    """Add a loss to the totals and to the incidents in ``keys``. Negative amounts are refunds."""
+    """Add a loss to the totals and to the incidents in ``keys``. Negative amounts are refunds.
+
+    Each incident shows the whole loss in ``lost_s``, and its own part of it in ``share_s``.
+    """
     record.lost_s[category] = max(0.0, record.lost_s.get(category, 0.0) + seconds)
     record.steps_lost += steps
     # A stall that ended in a failure was the time to detect that failure.

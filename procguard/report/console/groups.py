@@ -52,6 +52,8 @@ class GroupConsole:
         self._is_stopping = is_stopping
         self._read_events(now)
         recorded = self._recorder.incidents()
+        # Skip what had ended before this node joined (``back_s`` is the time until the recovery). An incident
+        # about a terminated rank waits briefly for its launcher to report the real cause.
         incidents = [
             incident
             for incident in recorded
@@ -90,6 +92,7 @@ class GroupConsole:
             elif isinstance(event, Interrupted) and event.is_hang:
                 self._recorder.explain(replica, event.text, undetected_s=event.undetected_s)
             elif isinstance(event, Interrupted) and event.is_failure and event.step is None:
+                # Before its first step, the replica may not have joined, so the lighthouse may not know.
                 self._report_attempt(replica, event, now)
             # The ranks of a node that is leaving can fail because their peers were terminated.
             elif (

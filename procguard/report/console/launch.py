@@ -150,7 +150,11 @@ class LaunchConsole:
         self.on_report_finished(recorder, self._outcome(exit_code))
 
     def close(self, exit_code: int) -> None:
-        """Log the last line, if there was a first one."""
+        """Log the last line, if there was a first one.
+
+        The *writer* is the node that stores the job's record. If the summary ``is_stored``, it has the
+        figures of that record, and otherwise only those that this node has seen.
+        """
         self.on_report_finished(self.recorder, self._outcome(exit_code))
         if self._opened_at is None:
             return
@@ -197,6 +201,11 @@ class LaunchConsole:
 
 
 def _record(recorder: Recorder, event: GroupEvent | None) -> None:
+    """Pass an event of a job without replicas to the record, in which that job is the replica "".
+
+    ``UNSEEN`` marks a lost node. A ``FAILURE_ORIGIN`` replaces the cause of the last incident instead of
+    adding one. ``RANK_TERMINATED`` allows ``excuse_termination`` to turn the failure into a departure.
+    """
     match event:
         case Started():
             recorder.started(

@@ -3,6 +3,10 @@
 A failure can have two sources. The lighthouse records an ``Incident`` for any replica that had joined the
 job. The agent of a replica on this node knows the root cause, and also sees failures before the replica
 joins. The first report waits briefly for the second, so that they become one line.
+
+``GroupConsole`` passes the agents' events to ``on_event``, and the incidents to ``step``. An incident's
+``back_s`` is None until the job has recovered. A *deliberate error* is one that ProcGuard has raised.
+``Errors`` prints it once, and ``shorten`` removes its message from later lines.
 """
 
 from __future__ import annotations
@@ -134,6 +138,7 @@ class ReplicaLines:
                 key = incident.kind == "stall", incident.replica, incident.back_step
                 if not incident.is_superseded:
                     recovered.setdefault(key, incident)
+        # A failure's line must precede that of its recovery, so stop waiting.
         lines += self._release(inf if is_ending or recovered else now, is_ending)
         for incident in recovered.values():
             lines.append(_recovery_line(incident))
@@ -166,6 +171,7 @@ class ReplicaLines:
         if incident.kind in ("stall", "divergence"):
             self._held.append(_Entry(incident.replica, now, incident))
             return
+        # A launcher reports a failed start to the lighthouse, from which it comes back as an incident.
         if (echo := (incident.replica, incident.cause)) in self._printed_starts:
             self._printed_starts.remove(echo)
             return

@@ -111,6 +111,7 @@ class Errors:
         """Remove the messages that were already printed from ``text``, even if it has only their start."""
         for message in sorted(filter(None, self._messages), key=len, reverse=True):
             text = text.replace(f": {message}", "")
+        # A long cause is cut off with an ellipsis, so look for the start of a printed message before that.
         head, _, tail = text.rpartition(ELLIPSIS)
         for colon in re.finditer(": (?=.)", head):
             if any(message.startswith(head[colon.end() :]) for message in self._messages):

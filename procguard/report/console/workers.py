@@ -29,11 +29,14 @@ class WorkerLines:
     def __init__(self, errors: Errors) -> None:
         self._errors = errors
         self._restarts: int | None = None
+        """The last attempt's restart count, or None if this node did not run that attempt."""
         self._pending: Interrupted | None = None
         self._print_at = inf
         self._restart_text = ""
         self._unreported_hosts: set[str] = set()
+        """The attempt's hosts that no line has named as failed or lost."""
         self._owes_cause = False
+        """Whether a failure's line lacks its diagnosis, which then gets a line of its own."""
         self._setback: _Setback | None = None
         """The earliest interrupted step that training has not passed again, and the loss before it."""
         self._is_running = False
@@ -62,6 +65,7 @@ class WorkerLines:
             self._pending = None
 
     def discard_termination(self) -> None:
+        """Drop a worker's exit by SIGTERM, because the launcher has received a stop signal too."""
         if self._pending and self._pending.was_terminated:
             self._pending = None
             self._restart_text = ""

@@ -2,6 +2,10 @@
 
 An *account* is the summary of a running job that the dashboard, the metrics and the alerts use. It is small
 enough to be sent to the lighthouse in one message.
+
+An incident's ``back_s`` is None until the job has recovered from it. A *superseded* incident is a stall that
+ended in a failure, which is listed instead. ``record.pause`` is set from an interruption until the next
+commit.
 """
 
 from __future__ import annotations
@@ -93,6 +97,7 @@ def _state(record: LaunchRecord, idle_s: float, expects_steps: bool) -> tuple[Ac
         cause = cause or record.start_error
         return AccountState[record.outcome.upper()], cause if record.outcome == "failed" else ""
     if record.first_commit_at is None:
+        # A script that reports no steps counts as training as soon as its workers run.
         is_running = record.members and not expects_steps
         return (AccountState.TRAINING, "") if is_running else (AccountState.STARTING, cause)
     if record.pause is not None and unresolved:

@@ -48,7 +48,7 @@ class Alerts:
     ) -> list[Alert]:
         """Return all alerts so far, oldest first, including those that were delivered.
 
-        ``attempt`` is that of the record.
+        ``attempt`` identifies the latest start of the workers, and is part of a stall's key.
         """
         self._seen_at = {incident.key: self._seen_at.get(incident.key, now) for incident in account.incidents}
         incidents = [

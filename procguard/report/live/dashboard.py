@@ -1,6 +1,9 @@
 """Runs a launcher's dashboard in another process, which reads the account from a file.
 
 No HTTP client can therefore take the launcher's time.
+
+The *account* is the launcher's summary of its job. ``publisher`` calls ``show``, and the process
+(``web.lighthouse_page``) reads the file with ``read_published``.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ class Dashboard:
         self._environment = dict(os.environ)
         self._file: Path | None = None
         self._has_started = False
+        # Keep the API token from the workers, unless the port comes from a lighthouse's environment variable.
         if not settings.is_port_inherited:
             os.environ.pop(TOKEN_VARIABLE, None)
 

@@ -6,6 +6,9 @@ the launcher that writes the record posts the alerts.
 The *account* is a summary of the job's record, and an *alert* is a post to the webhook. Every ``INTERVAL_S``,
 the thread reports to the lighthouse, posts the alerts that its *receipt* grants, and updates the dashboard.
 If the lighthouse is unreachable, the reporter or its *deputy* posts a stall or the job's end without a grant.
+
+A *separate* lighthouse is one that no launcher has started, and may have its own dashboard and webhook. An
+*inherited* setting comes from a lighthouse's environment variable, and so may be meant for that lighthouse.
 """
 
 from __future__ import annotations
@@ -83,10 +86,13 @@ class Publisher:
         """The lighthouse's latest receipt."""
         self._answered_at = time.monotonic()
         self._is_lighthouse_old = False
+        """Whether the lighthouse is of an earlier release, which sends no receipts."""
         self._has_warned = False
         self._alerts = Alerts()
         self._posted: dict[str, None] = {}
+        """The keys of the alerts that this node has queued, in order. ``END`` is that of the job's end."""
         self._delivered: dict[str, None] = {}
+        """The keys of the alerts whose posting has ended, on any node."""
         self._deliveries: SimpleQueue[tuple[str, bool]] = SimpleQueue()
         self._during_outage: set[str] = set()
         """The alerts posted while the job was down, perhaps because this node had lost its network."""
@@ -326,6 +332,7 @@ class Publisher:
 
         self._observer = self._observer or Observer(self._contact.connect(), RECONNECT_AFTER_S)
         report = report._replace(serial=self._serial)
+        # The report travels in the request with which launchers poll for events, but asks for none.
         request = FeedRequest(self._contact.job_id, self._token, "", 0, 0.0, False, False, (), account=report)
         if (answer := self._observer.request(request, read, ANSWER_S)) is None:
             return None

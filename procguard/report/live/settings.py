@@ -1,4 +1,7 @@
-"""Where a launcher publishes its job's account. No I/O."""
+"""Where a launcher publishes its job's account. No I/O.
+
+The *account* is the summary of the job that the dashboard, the metrics and the alerts show.
+"""
 
 from __future__ import annotations
 
