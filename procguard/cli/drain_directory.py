@@ -119,6 +119,7 @@ class _Request:
                 return False
             # A host that leaves on its own also releases the lease, and another node then takes over.
             return self._is_accepted or not job.is_unfinished
+        # The record ends before the launcher has written its last snapshot. It clears the token after that.
         is_saving = self._is_accepted and job.record is not None and bool(job.record.facts.stop_token)
         return not (job.is_unfinished or is_saving)
 
@@ -127,6 +128,7 @@ class _Request:
         if self._is_accepted:
             self._active_at = max(self._active_at, self._job.changed_at)
         if self._is_accepted and not self._job.is_unfinished:
+            # The record no longer changes, so only the files of the checkpoint in progress show activity.
             staged = CheckpointDirectory(self._job.location).staging_versions()
             if staged != self._staged:
                 self._staged = staged

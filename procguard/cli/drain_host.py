@@ -1,4 +1,9 @@
-"""``procguard drain HOST``: moves one node's ranks of a job without replicas to a spare."""
+"""``procguard drain HOST``: moves one node's ranks of a job without replicas to a spare.
+
+A ``Snapshot`` is the lighthouse's status here. Only a job without replicas has a ``run``, which is its
+rendezvous. ``run.nodes`` are the nodes of the current round, and ``called_off`` means that this round was
+canceled.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +66,7 @@ def drain_node(
         time.sleep(POLL_INTERVAL_S)
         snapshot = fetch()
         run = next((job.run for job in snapshot.jobs if job.job_id == job_id), None)
+        # With another epoch, the lighthouse has restarted. A missing job or spare may just not be back yet.
         is_settled = seconds_since_reconnect(snapshot) > SETTLE_S or snapshot.epoch == node.incarnation.epoch
         if run and run.nodes and node.name not in run.nodes:
             if all(exclusion.node != node.name for exclusion in run.status.excluded):

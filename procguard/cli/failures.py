@@ -179,6 +179,7 @@ def report(
     """
     if json_wanted and html_wanted:
         raise UsageError("--json and --html cannot be combined; choose one")
+    # ``flagged`` is --checkpoint-dir. Its callback has set the lighthouse, if the directory names one.
     if (flagged := click.get_current_context().meta.get(DIRECTORY_KEY)) and directory is None:
         with suppress(LighthouseUnreachable):  # the job was killed
             if options["lighthouse"] and not (json_wanted or html_wanted or _is_one_world(flagged)):

@@ -34,7 +34,10 @@ def notable_incidents(incidents: Sequence[IncidentView]) -> list[IncidentView]:
 
 
 def row(incident: IncidentView, now: float) -> tuple[str, ...]:
-    """Return an incident's table cells. ``now`` is the Unix time at which the lighthouse was queried."""
+    """Return an incident's table cells. ``now`` is the Unix time at which the lighthouse was queried.
+
+    The lighthouse's durations count from its notification, so the time to detect the failure is added.
+    """
     return (
         format_local_time(now - incident.age_s),
         printable(incident.replica_id),

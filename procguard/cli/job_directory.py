@@ -22,10 +22,12 @@ from procguard.wire.lease_record import LeaseRecord
 
 POLL_S = 0.25
 FRESH_S = WRITE_S + 1.0
+"""A running job rewrites its record every ``WRITE_S``."""
 STALE_S = 2 * WRITE_S
 SILENT_S = 15.0
 """A job that was seen to write counts as running for this long, which covers slow storage."""
 CLOCK_SKEW_S_MAX = 3600.0
+"""A record that is older than this is not worth waiting for, even if the hosts' clocks differ."""
 
 
 class JobDirectory:
@@ -86,7 +88,10 @@ class JobDirectory:
 
     @property
     def is_stale(self) -> bool:
-        """Whether the record of an unfinished launch is no longer being updated."""
+        """Whether the record of an unfinished launch is no longer being updated.
+
+        The job can still be running, if a launcher renews the lease while it waits for nodes.
+        """
         if self.record is None or not self.is_unfinished:
             return False
         is_fresh = abs(time.time() - self.record.updated_at) < FRESH_S

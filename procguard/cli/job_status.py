@@ -1,6 +1,8 @@
 """``procguard status --checkpoint-dir``: prints the launcher's record of the newest launch.
 
 It needs only the directory. If the job's lighthouse responds too, its view of the members follows.
+
+A ``Snapshot`` is the lighthouse's status here, not a copy of the training state.
 """
 
 from __future__ import annotations
@@ -74,6 +76,7 @@ class _View:
         self._snapshot: Snapshot | None = None
         self._failed: tuple[object, float] = None, -inf
         self._decide_by = time.monotonic() + timeout_s
+        """Until then, ``refresh`` may wait for a write that shows whether the job is running."""
 
     def refresh(self) -> None:
         job = self.job

@@ -70,6 +70,7 @@ def status_of(
         report.mode,
         facts.versions,
         step,
+        # The time of the last step. During an interruption, the history also has points that are not steps.
         record.history[-1][0] if record.history and not record.pause else record.accounted_at,
         record.step_s or None,
         checkpoint=checkpoint,
@@ -93,6 +94,7 @@ def _state(record: LaunchRecord, *, is_running: bool) -> State:
     if not is_running:
         return record.outcome or "unknown"
     if record.outcome is not None:
+        # The record is that of the previous launch, or of one whose launchers are still exiting.
         return "waiting"
     interruptions = {incident.key for incident in record.incidents if incident.kind != "stall"}
     if record.pause is not None and record.pause.keys & interruptions:

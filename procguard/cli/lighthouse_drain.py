@@ -9,6 +9,10 @@ The lighthouse does not persist drain requests, so the command resends them afte
 The command has two other forms. In a job without replicas, it moves the ranks of a host (``drain_host``).
 With ``--whole-job`` and ``--checkpoint-dir``, it stops the job through the lighthouse if it can, and
 otherwise through a file (``drain_directory``).
+
+A ``Snapshot`` is the lighthouse's status here. In it, a job with a ``run`` is a rendezvous, whose members are
+nodes instead of replicas. The *lease* in the checkpoint directory names the lighthouse, and has a ``key`` if
+the directory holds a key that authorizes commands.
 """
 
 from __future__ import annotations
@@ -65,6 +69,7 @@ class DrainTarget(NamedTuple):
         return None
 
     def may_be_running(self, snapshot: Snapshot) -> bool:
+        """Return whether the replica is alive or suspect, or may yet reconnect to a restarted lighthouse."""
         member = self.find_in(snapshot)
         if member is None:
             return (
@@ -239,6 +244,7 @@ def _is_out_of_reach(job: JobDirectory, timeout_s: float) -> bool:
         ask(Target(address, ORIGIN), "", timeout_s)
         return False
     job.refresh()
+    # A renewal of the lease during the failed request shows that the node is alive.
     return job.lease is not None and job.lease.holder == before.holder and job.lease.number > before.number
 
 

@@ -2,6 +2,9 @@
 
 The query is read-only and does not join any job. Names and failure causes are untrusted, so they are escaped
 for the terminal.
+
+A ``Snapshot`` is the lighthouse's status here. In it, a job with a ``run`` is a rendezvous of launchers, so
+its members are nodes instead of replicas.
 """
 
 from __future__ import annotations

@@ -74,6 +74,10 @@ def _remember_directory(context: click.Context, option: click.Parameter, value: 
 
 
 def _address_or_lease(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
+    """Return ``--lighthouse``, or else the address that the job has written to ``--checkpoint-dir``.
+
+    That option is eager, so click has already stored its value in ``context.meta``.
+    """
     if not (directory := context.meta.get(DIRECTORY_KEY)):
         return not_empty(context, option, value)
     if value is not None:

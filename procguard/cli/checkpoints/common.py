@@ -1,4 +1,8 @@
-"""The arguments, errors and progress display that the checkpoint commands share."""
+"""The arguments, errors and progress display that the checkpoint commands share.
+
+A script can run several *trainings* in turn. The first saves in the job's directory, and each later one in a
+subdirectory ``training-N``.
+"""
 
 from __future__ import annotations
 

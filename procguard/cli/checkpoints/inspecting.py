@@ -1,4 +1,8 @@
-"""``procguard checkpoints list``, ``verify`` and ``complete``."""
+"""``procguard checkpoints list``, ``verify`` and ``complete``.
+
+A script can run several *trainings* in turn, each with its own directory. A *milestone* is a checkpoint that
+``keep_every`` keeps permanently. ``directory.steps()`` lists the newest step first.
+"""
 
 from __future__ import annotations
 

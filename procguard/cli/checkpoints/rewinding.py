@@ -1,4 +1,8 @@
-"""``procguard checkpoints rewind``: makes the next launch continue from an earlier checkpoint."""
+"""``procguard checkpoints rewind``: makes the next launch continue from an earlier checkpoint.
+
+A script can run several *trainings* in turn, each with its own directory. Workers *claim* a directory while
+they use it. This command claims them all, so that no job starts while it renames the newer checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +59,7 @@ def _rewind(directory: CheckpointDirectory, step: int) -> None:
             claims.enter_context(closing(claim(training.path, owner)))
         if problem := problem_of(directory, step):
             raise CheckpointError(f"step {step} is {problem}; choose another with --step")
+        # Record the rewind first. After an interruption, a second run might find nothing newer.
         if directory.steps()[0] > step or any(training.steps() for training in later):
             store.mark_rewound(storage_at(job))
             rewinding.record_rewind(storage_at(job))
@@ -71,6 +76,7 @@ def _reject_running_launchers(location: Location, trainings: list[CheckpointDire
     """
     job = JobDirectory(str(location))
     is_recent = job.record is not None and time.time() - job.record.updated_at < CLOCK_SKEW_S_MAX
+    # The signs of a launcher are the lighthouse's lease, an unfinished report, and handover markers.
     if not (job.held_lease or (job.is_unfinished and is_recent) or any(map(markers, trainings))):
         return
 
