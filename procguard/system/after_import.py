@@ -28,6 +28,7 @@ class _Finder:
         self._is_searching = False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> Any:
+        # The search below asks all finders, including this one.
         if name != self._name or self._is_searching:
             return None
         self._is_searching = True

@@ -52,6 +52,7 @@ class Deadlines(Generic[K]):
         """
         while self._heap and self._heap[0][0] <= now:
             when, _, key = heapq.heappop(self._heap)
+            # An earlier deadline for this key has replaced this entry.
             if self._queued.get(key) != when:
                 continue
             del self._queued[key]

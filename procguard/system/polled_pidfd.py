@@ -98,6 +98,7 @@ class Poller:
                         os.write(process.write_fd, b"\0")
 
     def _drop_closed(self) -> None:
+        """Forget the pidfds that their callers have closed. A pipe without a reader reports ``POLLERR``."""
         inodes = {process.write_fd: inode for inode, process in self._by_inode.items()}
         poll = select.poll()
         for fd in inodes:

@@ -83,6 +83,7 @@ def extra_gloo_environment(environ: Mapping[str, str], *, has_gloo_group: bool) 
         return {}
     interfaces = local_interfaces()
     default = _default_gloo_address(interfaces)
+    # The script's own Gloo group already works on the default address.
     if has_gloo_group and _listens_on(default):
         return {}
     address = reachable_address(environ.get("MASTER_ADDR"))
