@@ -142,6 +142,7 @@ class EventStream:
                 missed = await self._events(
                     reader.after_seq, reader.replay_count if reader.after_seq is None else EVENTS_COUNT_MAX
                 )
+                # Events that have occurred since the shared read above come with the next poll.
                 if old := b"".join(self._as_chunk(event) for event in missed if event["seq"] <= self._seq):
                     reader.put(old)
             elif chunk:

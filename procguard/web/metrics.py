@@ -1,4 +1,8 @@
-"""Exports the status of the guard (process supervisor) and lighthouse (quorum server) to Prometheus."""
+"""Exports the status of the guard (process supervisor) and lighthouse (quorum server) to Prometheus.
+
+A *snapshot* of either server is its status. A job's *account* is its launcher's summary, which adds what the
+lighthouse does not see.
+"""
 
 from __future__ import annotations
 
@@ -220,6 +224,8 @@ def _replica_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
     cost = _gauge("replica_straggler_cost_ratio", "Share of each step spent waiting for a straggler.", *names)
     for job in jobs:
         for member in job.members:
+            # The members of a ``run`` are launchers, not replicas. Those beyond ``SUSPECT`` have failed or
+            # left.
             if job.health is None or job.run or member.state > MemberState.SUSPECT:
                 continue
             labels = [job.job_id, member.replica_id]

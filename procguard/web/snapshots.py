@@ -33,6 +33,7 @@ class Cached(Generic[T]):
             answer = self._future = asyncio.ensure_future(self._fetch())
             self._fetched_at = now
         try:
+            # A caller that is canceled must not cancel the fetch that the others share.
             return await asyncio.shield(answer)
         except Exception:
             if self._future is answer:

@@ -139,6 +139,7 @@ class GuardRoutes:
         """
         verb = command.command
         arguments: dict[str, Any] = {"ids": list(ids)}
+        # The guard recovers a killed worker, so a kill without a restart is a forced stop.
         if not command.restart and verb is not Verb.STOP:
             if verb is not Verb.KILL or signal_number(command.signal, "signal") != SIGKILL:
                 raise UsageError("restart: false requires the kill command with SIGKILL; use stop instead")

@@ -41,6 +41,8 @@ class JobRoutes(LighthouseRoutes):
         if not published.lighthouse:
             return SnapshotResult(None, "", job_of(account))
         try:
+            # Only a separately started lighthouse uses the user's keys. The job's own admits read-only
+            # guests.
             keys = find(published.lighthouse).keys if published.is_separate else None
             self._target = Target(parse_address(published.lighthouse), ORIGIN, keys)
             snapshot = ask(self._target, account.job_id, TIMEOUT_S)

@@ -145,4 +145,5 @@ class LighthouseRoutes:
             snapshot = await self._pools.run_io(partial(ask, self._target, "", TIMEOUT_S))
         except LighthouseError as error:
             return SnapshotResult(None, str(error))
+        # Prefer each launcher's own figures to the lighthouse's estimates, so that they match its report.
         return SnapshotResult(snapshot._replace(jobs=tuple(map(with_account, snapshot.jobs))), "")
