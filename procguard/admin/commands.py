@@ -1,6 +1,6 @@
 """Sends operator commands (kill and drain) to a lighthouse, the server that tracks each job's replicas.
 
-The client must authenticate with an operator key. A command targets one *incarnation* (one launch) of a
+The client must authenticate with an operator key. A command targets one *incarnation* (one membership) of a
 replica, so a retry cannot affect a replica that has since restarted.
 """
 
@@ -92,6 +92,7 @@ def fetch_replica(
 def seconds_since_reconnect(snapshot: Snapshot) -> float:
     """Return the seconds since a replica last reconnected, or the lighthouse's uptime if none has."""
     members = [member for job in snapshot.jobs for member in job.members]
+    # An incarnation from an earlier epoch has joined before this lighthouse started.
     reconnected = [member for member in members if member.ranks and member.incarnation.epoch < snapshot.epoch]
     return min([replica.in_state_s for replica in reconnected], default=snapshot.uptime_s)
 

@@ -49,6 +49,7 @@ def operator_target(name: str, timeout_s: float) -> Target:
         raise UsageError(
             f"{directory / JOB_KEY_FILE} is missing or is not the job's key. Retry in 10 seconds"
         )
+    # A job on one node writes its lease only once, and its lighthouse listens only on loopback.
     is_renewed = keys.name != SINGLE_NODE
     if not _is_original(directory, record, timeout_s, is_renewed=is_renewed):
         raise LighthouseUnreachable(
@@ -98,7 +99,7 @@ def _is_original(directory: Location, record: LeaseRecord, timeout_s: float, *, 
         with suppress(OSError):
             if record.inode == storage_at(directory).identity(LEASE_DIRECTORY):
                 return True
-    # Inodes can differ between the hosts that mount a file system.
+    # Inodes can differ between the hosts that mount a file system. A renewal is proof too: a copy gets none.
     deadline = time.monotonic() + timeout_s
     while is_renewed and time.monotonic() < deadline:
         time.sleep(POLL_S)

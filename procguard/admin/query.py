@@ -144,7 +144,11 @@ def ask(target: Target, job_id: str, timeout_s: float) -> Snapshot:
 
 
 def reading_keys(address: Address, keys: MemberKeys | None = None) -> MemberKeys | None:
-    """Return ``keys``. Without any, return a guest's if the lighthouse requires a job key."""
+    """Return ``keys``. Without any, return a guest's if the lighthouse requires a job key.
+
+    Such a lighthouse accepts only encrypted connections. A *guest* key is made on the spot, and can only
+    read.
+    """
     if keys is None and probe_access(address.host, address.port) is Access.JOB_KEY:
         return new_guest_key()
     return keys
