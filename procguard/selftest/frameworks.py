@@ -1,4 +1,8 @@
-"""The self-test's scripts for ``--auto-prepare``. They train as the reference does, until stopped."""
+"""The self-test's scripts for ``--auto-prepare``. They train as the reference does, until stopped.
+
+The *reference* is the plain PyTorch loop in ``trainer``. The weights must match its weights, so these scripts
+use no shuffling, gradient clipping or learning rate schedule.
+"""
 
 from __future__ import annotations
 

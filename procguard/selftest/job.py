@@ -67,6 +67,7 @@ class Job:
         """Start or resume the job, and kill what remains of it at the end of the block."""
         (self._directory / PLAN_FILE).write_bytes(msgspec.json.encode(plan))
         workers = plan.workers
+        # The launcher does not let replicas share a GPU, so hide a single one. ``trainer`` restores it.
         environment = {"CUDA_VISIBLE_DEVICES": plan.visible_gpus if len(plan.machine.gpus) >= workers else ""}
         if workers > 2:
             environment["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"
@@ -79,6 +80,7 @@ class Job:
         elif plan.mode == AUTO:
             options.append("--auto-prepare")
         elif plan.timed_from is None:
+            # One world during the faults, whose checks read the launcher's event log.
             options += ["--warm-restart", "--log-dir=logs"]
             if not plan.machine.shows_deadlocks:
                 options.append(f"--progress-timeout={PROGRESS_TIMEOUT_S}")

@@ -2,6 +2,9 @@
 
 Each mode first trains through the faults, the last of which is a preemption. Plain PyTorch then trains past
 the step that any mode has reached. Finally, the modes resume, and time the same steps as plain PyTorch.
+
+A *mode* is one world, two replicas, or a framework with ``--auto-prepare``. The *mismatch* fault makes one
+rank call a collective that the others do not call.
 """
 
 from __future__ import annotations
@@ -59,6 +62,7 @@ def run_scenario(jobs: Mapping[str, Job], plan: Plan, show: Callable[[str], None
         with plain.training(plan):
             plain.wait_for_exit(0)
     except JobFailed as error:
+        # Only the commit that ends a measurement has a phase, and the eager model is measured first.
         if not any(commit.phase for commit in plain.commits):
             yield Row(PLAIN, "eager", "failed", str(error))
         elif isinstance(error, OutOfTime):

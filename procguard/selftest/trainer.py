@@ -67,6 +67,7 @@ class Phases:
     def committed(self, step: int, *, has_all_workers: bool = True) -> None:
         commit = Commit(job_rank(), os.getpid(), time.monotonic(), step, has_all_workers, [])
         if step > self._timed_from:
+            # Record only a phase's last step, so that computing fingerprints is not part of the measurement.
             position = (step - self._timed_from) % PHASE_STEPS
             if position == WARMUP_STEPS:
                 self._began_at, _ = self._measure()
