@@ -278,8 +278,10 @@ class RunnerCore:
         """
         threshold = self._options.quarantine_after
         others_run = any(replica.job and replica.job.state == "RUNNING" for replica in self._replicas)
+        # A job that has only lost its peers says nothing about its own nodes.
         if not threshold or not others_run or job.exit_code == LOST_PEERS:
             return
+        # A failed node check excludes the node immediately, but the exit code does not name one of several.
         is_unfit = job.exit_code == UNFIT_NODE and len(job.nodes) == 1
         for node in job.nodes:
             recent = [at for at in self._failures.get(node, []) if at > now - self._options.policy.window_s]
