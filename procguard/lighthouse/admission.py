@@ -7,6 +7,10 @@ registered under the sender's replica ID.
 A reconnecting rank includes its incarnation in the ``Hello``. If that incarnation was evicted, the rank is
 not readmitted until it explicitly joins again. Reconnecting is not enough, because even a hung rank
 reconnects automatically.
+
+In the code, that incarnation is the sender's ``claim``. A member's ``slots`` are its registered ranks, a
+``token`` identifies a process, and ranks that were started together share a ``group_run``. ``join_requests``
+applies the decision.
 """
 
 from __future__ import annotations
@@ -81,10 +85,16 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
     vacant = claimed == live.incarnation and hello.group_rank not in live.slots
     if not vacant:
         return Admission.REJOIN
+    # A member without ranks is a placeholder, known only from the quorum that a peer has reported.
     return Admission.JOIN_GROUP if live.slots else Admission.ADOPT
 
 
 def _admit_without_incarnation(hello: Hello, live: Member | None) -> Admission:
+    """Decide on a new process, or on one that joins again after an eviction.
+
+    ``hello.rounds`` counts the sender's earlier quorum requests, so it is 0 for a new process.
+    ``live.prior_requests`` is that count for the first rank of the holder.
+    """
     if live is None:
         return Admission.JOIN
     if _is_same_process(hello, live):
@@ -99,6 +109,7 @@ def _admit_without_incarnation(hello: Hello, live: Member | None) -> Admission:
             return Admission.SUPERSEDE_AND_JOIN
         if is_same_run and (live.prior_requests or hello.rounds <= 1):
             return Admission.JOIN_GROUP
+    # A surviving rank of another start of the group must not displace the holder, even a suspect one.
     if hello.rounds and live.slots and not is_same_run:
         return Admission.ID_IN_USE
     return Admission.SUPERSEDE_AND_JOIN if live.state is MemberState.SUSPECT else Admission.ID_IN_USE

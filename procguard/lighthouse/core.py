@@ -11,6 +11,9 @@ still queued.
 
 A lighthouse that runs inside a job can be replaced by one on another node. From the moment that this may have
 happened, the core is *fenced*: it forms no more quorums, and only informs launchers that it has retired.
+
+The *beacon* is a periodic broadcast, whose timer also drives all other periodic checks. A ``peer`` is the ID
+of a connection, and a ``slot`` is one rank of a member. ``timers.Timer`` explains each timer.
 """
 
 from __future__ import annotations
@@ -146,6 +149,7 @@ class Core:
             if type(event) is MessageReceived and type(event.message) is NodeListRequest:
                 self.node_list.request(event.peer, event.message, now)
             return self._outbox.take()
+        # Deferred bookkeeping runs before the next event, unless that would delay a notification or a quorum.
         if self._outbox.deferred and not (type(event) is BatchEnded and self.members.changed_jobs):
             self._outbox.run_deferred()
         if type(event) is MessageReceived:
@@ -241,6 +245,7 @@ class Core:
             and job.standing is not None
             and job.standing.has_member(member.replica_id, member.incarnation)
         ):
+            # The echo renews the replica's lease on its standing quorum, so record that it may keep training.
             job.standing.renew(now)
 
     def _lookup(self, peer: bytes, lookup: Lookup, now: float) -> None:
@@ -266,6 +271,7 @@ class Core:
             return
         job = self.members.jobs.get(request.job_id)
         empty = FeedAnswer(uptime_s=request.uptime_s)
+        # Workers can fail before any replica has joined. Keep the launcher's events until the job exists.
         if job is None and request.notes and (launch := self.members.launches.latest.get(request.job_id)):
             launch.early_feed = launch.take_feed(now)
             launch.early_feed.add_notes(request, now)
@@ -292,6 +298,7 @@ class Core:
             else:
                 self._expire(timer, subject, now)
         if beacon_due:
+            # The members of a rendezvous are nodes, which form no quorums and so have no health to check.
             jobs = [job for job in self.members.jobs.values() if job.job_id not in self.rendezvous.runs]
             self._health.check(jobs, now)
             self._accounts.expire(now)

@@ -10,6 +10,9 @@ incarnation and their last quorum. The other members of that quorum are *suspect
 marked as failed unless they reconnect in time.
 
 A *standing quorum* is a quorum that its members reuse across steps.
+
+In a ``Hello``, ``token`` identifies the trainer's process, and ``claim`` is the membership that a
+reconnecting rank wants to keep. Both the trainer and its listener send Hellos for the same rank.
 """
 
 from __future__ import annotations
@@ -120,12 +123,14 @@ class JoinRequests:
             assert holder is not None
             member = holder
         else:
+            # A known token means that the same process rejoins after an eviction.
             earlier = self._members.by_token.get(hello.token)
             if job.standing is not None and earlier is not None:
                 job.standing.on_member_rejoin(earlier.member.replica_id, earlier.member.incarnation)
             member = self._new_member(hello, now)
             if earlier is not None:
                 member.health.warmup_timeout_s = earlier.member.health.warmup_timeout_s
+            # Jobs with this prefix are rendezvous of nodes, which track their outcome themselves.
             if not job.job_id.startswith(JOB_PREFIX):
                 self._members.launches.joined(job, member, hello, earlier.member if earlier else None)
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
@@ -250,15 +255,19 @@ class JoinRequests:
     def _restore_quorum(self, job: Job, quorum: QuorumClaim, reporter: Member, now: float) -> None:
         """Restore the quorum that ``reporter`` was in before the restart, unless a newer one is known."""
         if not reporter.has_requested and reporter.launch is not None and not reporter.launch.has_trained:
+            # The reporter was in a quorum, so it holds training state that a rollback should wait for.
             reporter.launch.holders[reporter.replica_id] = reporter
         reporter.has_requested = True
         known = job.last_quorum or QuorumClaim(QuorumId(0, 0), ())
+        # This lighthouse has formed that quorum itself, so there is nothing to restore.
         if quorum.quorum_id.epoch >= self._ids.epoch:
             return
         if quorum.quorum_id < known.quorum_id:
             self._invalidate(job, quorum)
             return
         if quorum.quorum_id == known.quorum_id:
+            # ``formation`` numbers the standing quorums, which can share an ID. It is 0 for a single-step
+            # quorum.
             if quorum.formation > known.formation:
                 self._set_last_quorum(job, quorum, now)
             return
@@ -281,6 +290,7 @@ class JoinRequests:
             job.standing.is_departure_published = any(job.has_ended(*member) for member in quorum.members)
 
     def _invalidate(self, job: Job, quorum: QuorumClaim) -> None:
+        """Make the members of an outdated standing quorum stop using it immediately."""
         if quorum.formation:
             job.notices.regroup(Regroup(quorum.quorum_id, quorum.formation, 0, is_over=True))
 

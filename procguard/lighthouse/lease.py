@@ -130,6 +130,7 @@ def _newest(storage: Storage, numbers: list[int]) -> LeaseRecord | None:
                 record,
                 number=numbers[0],
                 is_released=record.is_released and number == numbers[0],
+                # A copy of the directory has another inode, and may not be on storage that all nodes share.
                 is_shared=record.is_shared and record.inode == storage.identity(LEASE_DIRECTORY),
             )
     return LeaseRecord(numbers[0]) if numbers else None

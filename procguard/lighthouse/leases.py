@@ -45,6 +45,7 @@ class Leases:
         self._timers = timers
         self._outbox = outbox
         self.should_postpone_eviction: Callable[[Slot, float], bool] = lambda slot, now: False
+        """Set by ``Core``. It lets a rendezvous keep a silent node, which may have the only state."""
 
     def grant(self, slot: Slot, now: float) -> None:
         """Start or restart the lease of a rank that has joined or reconnected."""
@@ -57,6 +58,7 @@ class Leases:
         if slot is None:
             return
         member = slot.member
+        # The states after ``SUSPECT`` are ``FAILED`` and ``LEFT``.
         if member.incarnation != heartbeat.incarnation or member.state > _SUSPECT:
             self._members.send_rejoin(peer, slot, heartbeat.incarnation)
             return
@@ -69,10 +71,11 @@ class Leases:
             job = self._members.jobs[member.job_id]
             job.incidents.record_heartbeat(member.replica_id, heartbeat.step, member.answer, now)
             job.record_step(member, heartbeat.step, now)
-        if peer:
+        if peer:  # empty for a heartbeat on the one-way connection
             slot.listener_peer = peer
         if member.state is _SUSPECT:
             self._recover(slot, Trigger.HEARTBEAT, now)
+        # Heartbeats from a thread of the trainer have their own timeout, because the GIL can delay them.
         if heartbeat.threaded is slot.threaded:
             self._timers.leases.renew(slot, now)
         else:
@@ -83,6 +86,7 @@ class Leases:
             slot.responsive_since = now
             length_s = self._stopped_timeout_s(slot)
             self._timers.run_while(heartbeat.stopped, Timer.STOPPED, slot, now, length_s)
+        # ``stops`` requests a graceful stop of the replica or the job. It is unrelated to ``stopped``.
         if heartbeat.stops > member.stop_scope:
             self._members.schedule_stop(member, heartbeat.stops)
         if heartbeat.progress != slot.progress or heartbeat.phase is not slot.phase:
@@ -150,6 +154,7 @@ class Leases:
         """
         job = self._members.jobs[slot.member.job_id]
         standing = job.standing
+        # A quorum that is known to have lost a member gets no such allowance.
         if standing is None or standing.is_departure_published or not standing.may_be_training(now):
             return False
         if not standing.has_member(slot.member.replica_id, slot.member.incarnation):
@@ -246,8 +251,11 @@ class Leases:
         slot.member.watchdog.step(Signal.ARM, now)
         slot.progress = heartbeat.progress
         slot.phase = heartbeat.phase
+        # 0 disables the timeout, and ``health.hangs`` enforces the automatic one.
         if not slot.progress_timeout_s or slot.member.has_auto_timeout:
             return
+        # Only the script's own code is timed. In other phases, the rank is starting, paused, or depends on
+        # its peers.
         if heartbeat.phase is Phase.COMPUTE:
             self._timers.start(Timer.STALLED, slot, now, slot.progress_timeout_s)
         else:

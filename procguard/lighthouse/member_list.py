@@ -138,6 +138,8 @@ class MemberList:
     def exit_report(self, peer: bytes, exit_report: Obituary, now: float) -> None:
         """Handle the exit of a process. Its token is remembered, so that a delayed ``Hello`` is rejected."""
         cause = exit_report.cause
+        # Any member can send an exit report, but only an authenticated ``Kill`` may name an operator as the
+        # cause.
         if cause.kind is CauseKind.OPERATOR:
             self._outbox.counters["obituaries in an operator's name"] += 1
             return
@@ -191,6 +193,7 @@ class MemberList:
         member = job.members.get(command.replica_id) if job else None
         if member is None or member.incarnation < command.incarnation:
             return OperatorResult.UNKNOWN
+        # That incarnation has already ended. A retried request must not affect its successor.
         if not member.live or member.incarnation != command.incarnation:
             return OperatorResult.DONE
         if isinstance(command, Kill):

@@ -138,7 +138,9 @@ class Slot:
     progress_timeout_s: float = field(init=False)
     heartbeat_at: float = field(init=False)
     listener_peer: bytes = b""
+    """The ID of the listener's connection."""
     topic: bytes = b""
+    """The listener's private pub/sub topic. The end of that subscription shows that it has disconnected."""
     previous_listeners: deque[ListenerInfo] = field(default_factory=lambda: deque(maxlen=LISTENERS_KEPT_MAX))
     suspect: bool = False
     min_timeout_s: float = 0.0
@@ -214,6 +216,7 @@ class Member:
     answered_round: int = 0
     """The sequence number of the last quorum request that was answered."""
     answer: Quorum | None = None
+    """The last quorum sent to this member. A quorum's members share the object, so ``is`` compares it."""
     answered_at: float = field(init=False)
     answered_to: tuple[bytes, int] = (b"", 0)
     """The connection and lighthouse epoch (generation number) with which ``answer`` was last sent.
@@ -235,6 +238,7 @@ class Member:
     prior_requests: int = 0
     """The number of earlier quorum requests by a process that is rejoining. 0 on its first join."""
     provenance: Provenance | None = None
+    """The launch, group name and attempt that the member has from its launcher."""
     launch: Launch[Member] | None = None
     has_exited: bool = False
     """Whether a rank is known to have exited or left. Eviction alone does not imply this."""
@@ -417,6 +421,7 @@ class Job:
         self.feed(now).add(FeedEvent(EventKind.QUORUM, step), now)
 
     def _is_in_last_quorum(self, member: Member) -> bool:
+        # Unlike ``last_quorum``, ``health.quorum`` is None until this lighthouse has formed a quorum itself.
         if member.answer is not self.health.quorum:
             return False
         if member.answer is not None:

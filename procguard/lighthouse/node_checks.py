@@ -68,6 +68,7 @@ class NodeCheckResults:
         drop_oldest(job.results, AGENTS_MAX)
         if not report.failed:
             return CheckAnswer(CheckDecision.STAY)
+        # ``is_isolated`` means that the check itself has shown that the other nodes pass.
         decision = CheckDecision.RETIRE if report.is_isolated else _compare(job, report, now)
         if decision is CheckDecision.RETIRE:
             result = _Result(report, now, is_retired=True)
@@ -102,6 +103,8 @@ def _compare(job: _Job, report: CheckReport, now: float) -> CheckDecision:
                 for name in earlier.report.hardware:
                     job.retired.pop(name, None)
         return CheckDecision.STAY
+    # Count only the results that have arrived since this node's check, because older ones may predate the
+    # fault.
     passing = {result.report.host for result in results if now - result.at <= report.waited_s} - failing
     limit_s = COMPARE_S if known > nodes / 2 else STARTUP_COMPARE_S
     is_settled = nodes == 1 or len(passing) >= nodes / 2 or report.waited_s >= limit_s

@@ -110,6 +110,8 @@ class NodeList:
         self._runs = runs
         self._ids = ids
         self._outbox = outbox
+        # After a takeover, unknown launchers may be out of contact. One silent entry makes the fence count
+        # them.
         self._launchers = {_PREDECESSOR: _Launcher(-inf, 0)} if options.restarted else {}
         self._claims_until = now + CLAIMS_S if options.restarted else now
         """Until this time, no launcher gets a rank that a silent one may still claim."""
@@ -137,6 +139,7 @@ class NodeList:
         if update.owner != self._owner:
             return
         self.lease = update
+        # A successor's lease numbers do not start at 0, which must not make its launchers look long silent.
         if not self._lease_number:
             for launcher in self._launchers.values():
                 launcher.heard_number = update.number
@@ -182,6 +185,8 @@ class NodeList:
         """Answer a launcher with its rank and the job's state. A *visiting* launcher does not join."""
         answer = NodeListAnswer(self._ids.epoch, self._owner, self._launch, self.is_retired)
         owner = self._launchers.get(self._owner)
+        # ``launch`` holds the settings that all launchers of one job share. ``command`` may differ among
+        # them.
         if self._owner and request.launch == self._launch:
             if request.presence is Presence.VISITING and request.rank == 0 and owner:
                 # A job has only one node 0, so a second one with another command is of another job.
@@ -226,6 +231,7 @@ class NodeList:
         owner = self._launchers.get(self._owner)
         if request.command in self._other_commands and request.token in self._doubted_since:
             return True
+        # ``unnamed_nodes`` is the job's maximum size if only the command identifies the job, and otherwise 0.
         if not request.unnamed_nodes or request.token == self._owner or request.token in self._launchers:
             return False
         if owner is None:
@@ -263,6 +269,8 @@ class NodeList:
         launcher.can_succeed = request.can_succeed
         launcher.is_rank_fixed = request.is_rank_fixed
         problem = ""
+        # A ``node_count`` of 0 means that the rendezvous assigns the ranks, so this list has none for a
+        # spare.
         if launcher.rank is None and request.rank is not None:
             problem = self._claim(launcher, request.rank, request.grant, request.job_id, now)
         elif launcher.rank is None and request.node_count and not self._outcome(request.job_id, now):
@@ -272,13 +280,18 @@ class NodeList:
         if now >= max(self._regroup_at, self._claims_until):
             self._regroup_at = now + REGROUP_S
             self._regroup(request.job_id, min(request.node_count, GROUPS_KEPT_MAX), now)
+        # Without a fixed ``--node-rank``, a launcher that does not get its rank becomes a spare.
         problem = problem if request.is_rank_fixed else ""
         return answer._replace(rank=launcher.rank, grant=launcher.grant, problem=problem)
 
     def _claim(
         self, launcher: _Launcher, rank: int, grant: Incarnation | None, job_id: str, now: float
     ) -> str:
-        """Give the launcher the rank that it requests. Return why that is impossible, or "" on success."""
+        """Give the launcher the rank that it requests. Return why that is impossible, or "" on success.
+
+        Between two launchers, the later grant normally wins. A launcher without a grant is new, and replaces
+        only a silent one. A launcher's ``step`` is nonzero while a whole replica trains on its node.
+        """
         other = self._by_rank.get(rank)
         unset = Incarnation(0, 0)
         if (
@@ -324,6 +337,7 @@ class NodeList:
             or any(member.live for member in launch.members.values())
         ):
             return
+        # The *deciders* are the finished replicas whose exit codes determine whether the job has succeeded.
         if not all(finisher.is_main and finisher.group == FIRST_REPLICA for finisher in deciders(finishers)):
             return
         nodes_per_replica = min(request.node_count, GROUPS_KEPT_MAX) // max(1, launch.record.replicas)
@@ -355,6 +369,7 @@ class NodeList:
         if moved and not self._awaits_last_copy(job_id):
             for old, new in moved.items():
                 launcher = self._by_rank.pop(old)
+                # The node's former replica cannot return with its state, so no quorum should wait for it.
                 launch.dissolved.update(launch.nodes[old].running)
                 self._assign(launcher, new, None, was_spare=True)
                 text = f"Moving {launcher.host} from node rank {old} to {new}, to complete a replica"
@@ -442,6 +457,8 @@ class NodeList:
             if request.presence is Presence.FAILED and not request.is_rank_fixed:
                 self._has_failure = True
                 for other in self._launchers.values():
+                    # The script would fail on a spare too. Only a launcher that starts later may take this
+                    # rank.
                     other.barred.add(launcher.rank)
 
     def _count(self, now: float) -> _Counts:

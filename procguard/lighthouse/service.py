@@ -233,6 +233,7 @@ class Service:
             if message is None or not self._negotiate(inbound, message, now):
                 return False
             operator = inbound.operator if type(inbound) is OperatorFrame else ""
+            # All users of a job share the job key, so only the message can name the sender.
             if operator == ANY_HOLDER and isinstance(message, (Kill, Drain)):
                 operator = message.sender or operator
             self._step(MessageReceived(inbound.peer, message, operator), now)
@@ -270,6 +271,7 @@ class Service:
             self._levels.record(frame.peer, message)
             self._step(MessageReceived(frame.peer, message), now)
         elif type(message) is NodeListRequest and message.presence is Presence.VISITING:
+            # Clear the two fields through which even a visiting launcher can change the node list.
             self._step(MessageReceived(frame.peer, message._replace(rank=None, directory="")), now)
         elif message is not None:
             self._counters["requests without the job key"] += 1
@@ -291,6 +293,7 @@ class Service:
         if message is None:
             self._saw_invalid = True
             self._counters["invalid frames"] += 1
+            # Only ``decode`` explains the error. It is slower, so use it only if the message will be logged.
             if not self._invalid_frames.suppresses(now):
                 try:
                     decode(frame)

@@ -2,6 +2,8 @@
 
 A snapshot must not leak secrets. It omits process tokens, which would let a reader impersonate a process, and
 checkpoint addresses, which contain a password.
+
+It is unrelated to the snapshots of the training state, whose ages ``_saved_state`` reports.
 """
 
 from __future__ import annotations
@@ -56,6 +58,7 @@ def _job_view(job: Job, run: RunView | None, account: Account | None, now: float
     members = sorted(job.members.values(), key=lambda member: member.replica_id)
     quorum = None
     waiting = job.waiting.message() if job.waiting else None
+    # The members of a standing quorum train without requests, so the job is not waiting.
     if job.has_standing_quorum and waiting and waiting.reason is Reason.NOBODY_ASKED:
         waiting = None
     if job.last_quorum:
@@ -73,6 +76,7 @@ def _job_view(job: Job, run: RunView | None, account: Account | None, now: float
         job.incidents.views(now),
         cost_view(job, now),
         run,
+        # A job with a ``run`` is a rendezvous of nodes, which has neither quorums nor launches.
         None if run else health_view(job, now),
         job.launch.view(now) if job.launch and not run else None,
         _saved_state(job, now),
@@ -83,6 +87,7 @@ def _job_view(job: Job, run: RunView | None, account: Account | None, now: float
 def _saved_state(job: Job, now: float) -> SavedState | None:
     """Combine the ranks' reports into the ages of the job's newest snapshot, checkpoint and mirror."""
     slots = [slot for member in job.members.values() for slot in member.slots.values()]
+    # Each entry holds a rank's report, the time of its arrival, and whether the rank's replica is live.
     reports = [(*slot.saved, slot.member.live) for slot in slots if slot.saved]
     if not reports:
         return None

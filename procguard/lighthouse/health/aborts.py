@@ -19,6 +19,7 @@ from procguard.wire.messages import STOP_DEADLINE_S, Excluded, Failure, QuorumId
 def abort_if_link_broken(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
     """Abort a step that is stuck on a broken link, if the job can continue without the faulty members."""
     blamed = assign_blame(job, members, {}) if job.health.current_failed_links else {}
+    # Members that were quarantined only for failing to reach a blamed member return when it is quarantined.
     readmissible = [member for name in blamed for member in quarantined_because_of(job, name)]
     if not blamed:
         return
@@ -54,6 +55,7 @@ def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Ou
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
     drained = [m for m in members if m.stop_scope and m.watchdog.waited_s(now) >= limit_s]
+    # A rank is *busy* if it is not waiting for its peers. Without such a rank, no peer is late.
     if drained and any(map(busy_ranks, members)):
         _abort(job, drained, "this replica is drained, and a peer has not reached the step", outbox)
 
@@ -61,6 +63,7 @@ def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Ou
 def _abort(job: Job, members: Sequence[Member], reason: str, outbox: Outbox) -> None:
     assert job.health.quorum is not None
     abort = Abort(job.health.quorum.quorum_id, clipped(reason))
+    # ``Excluded`` makes a replica abort its quorum only if the message names a newer one.
     later = QuorumId(abort.quorum_id.epoch, abort.quorum_id.number + 1)
     for member in members:
         if member.request:

@@ -4,6 +4,8 @@ A member *heals* by loading the training state from a peer.
 
 ``assess`` is the entry point, which ``HealthMonitor`` calls periodically. ``health_view`` and ``cost_view``
 build the answers to status requests.
+
+A *slot* here is one rank of a member, and ``member.request`` is set while the member waits for a quorum.
 """
 
 from __future__ import annotations
@@ -101,6 +103,7 @@ def assess(job: Job, now: float) -> Assessment:
 
 
 def _assess_without_members(job: Job) -> Assessment:
+    """Assess a job whose replicas are all gone: finished if they left on purpose, or else stalled."""
     record = job.launch.current_record() if job.launch else JobRecord()
     outcome = record.outcome(is_running=False)
     if outcome is JobOutcome.FINISHED:
@@ -111,6 +114,8 @@ def _assess_without_members(job: Job) -> Assessment:
         )
     ended = sorted(job.members.values(), key=lambda member: member.state_since)
     last = [member for member in ended if member.health.quarantine is None] or ended
+    # The lighthouse forgets failed members after a while. That must not turn a failed job into a finished
+    # one.
     if not last and job.health.state is HealthState.STALLED:
         return Assessment(HealthState.STALLED, "no replica is running; the last one failed")
     if not last or (last[-1].state is MemberState.LEFT and not record.step):
@@ -135,6 +140,7 @@ def _assess_stall(job: Job, members: Sequence[Member], headline: str, now: float
     health = job.health
     why, waited_for = _stall_cause(job, members)
     culprit = waited_for[0] if waited_for and why != _ALL_BUSY else ""
+    # A *dropout* is a replica that has failed or was left out of a quorum since the last commit.
     if (dropout := health.dropout) is not None:
         if not waited_for:
             culprit = dropout.replica_id
@@ -232,6 +238,7 @@ def stall_cost_s(job: Job, cost: CostView) -> float:
 def cost_view(job: Job, now: float) -> CostView:
     """Return a summary of the training time lost to failures, departures and stalls."""
     cost = job.incidents.cost(now)
+    # A *settled* loss is final. The loss of a stall in progress is provisional.
     settled_s = job.health.stall_cost_s
     stalled_s = settled_s + stall_cost_s(job, cost)
     if not stalled_s or not cost.observed_s:

@@ -75,11 +75,13 @@ def attribute(
     """
     errors = {name: report.error for name, report in reports.items() if report.failure is Failure.LOCAL}
     if errors:
+        # An error on all replicas does not single out any of them.
         if len(errors) == len(reports):
             return {}
         return {name: Blame(Fault.ERROR, f"its steps fail with {error}") for name, error in errors.items()}
     silent = [(name, peer) for name, report in reports.items() for peer in report.silent_peers]
     silent = [(name, peer) for name, peer in silent if peer != name and peer in replicas]
+    # Sort the unresponsive replicas last, so that a tie blames them and not those that reported them.
     named_as_silent = {peer for _, peer in silent}
     blamed = (
         _blame_unreachable(failed_probes, replicas, up_to_date, is_confirmed=True)
@@ -89,6 +91,7 @@ def attribute(
         )
         or _blame_failed_heals(reports)
     )
+    # Evidence against a majority counts as inconclusive.
     return blamed if 2 * len(blamed) <= len(replicas) else {}
 
 
@@ -111,6 +114,7 @@ def blame_late(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     waiters = [report for report in reports.values() if report.failure is Failure.TIMEOUT]
     if not waiters:
         return {}
+    # This replica's timeout expired first, measured from the start of the step.
     first = min(waiters, key=lambda report: report.compute_s + report.timeout_s)
     limit_s = first.compute_s + LATE_TIMEOUT_FRACTION * first.timeout_s
     return {

@@ -6,6 +6,9 @@ replica B. The retry has three possible outcomes:
 - B succeeds: the batch is fine, so A is faulty.
 - B fails and A succeeds: the batch is bad.
 - Both fail: the batches are rotated again.
+
+``Review`` calls ``review`` after a failed attempt, and ``on_commit`` after a commit. The next quorum carries
+``shift`` and ``bad`` to the replicas.
 """
 
 from __future__ import annotations
@@ -61,6 +64,8 @@ class Batches:
         If ``can_rotate`` is False, every replica that reported an error is blamed.
         """
         findings = Findings()
+        # ``LOCAL`` is an error in the replica's own training loop. Other failures say nothing about its
+        # batch.
         succeeded = {name for name, report in reports.items() if report.failure is not Failure.LOCAL}
         for name, report in reports.items():
             batch = report.batch
@@ -89,7 +94,10 @@ class Batches:
         """Add a batch that has just failed to ``findings``, if it is now suspected or certain to be bad."""
         known = self.bad.get(batch)
         is_repeated = failures.attempts >= SUSPECT_BATCH_FAILURES_MIN
+        # The error follows the batch: it has failed on several replicas, one of which succeeds with another
+        # batch.
         is_certain = not failures.failed_on.isdisjoint(succeeded) and len(failures.failed_on) > 1
+        # A single replica has no peer to compare with, so repetition is the only evidence.
         is_certain = is_certain or (is_repeated and num_replicas == 1)
         is_new_finding = known is None or (is_certain and not known.is_certain)
         if (is_certain or is_repeated) and is_new_finding:

@@ -30,6 +30,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         if member.state is not MemberState.ALIVE:  # without recent heartbeats, its progress is unknown
             member.watchdog.skip(inf, now)
     idle_s = [member.watchdog.idle_s(now) for member in members]
+    # A period in which all members were idle, such as an evaluation, raises the limit below until the next
+    # commit.
     progress.longest_job_idle_s = max(progress.longest_job_idle_s, min(idle_s, default=0.0))
     late = [member for member, seconds in zip(members, idle_s, strict=True) if seconds >= HANG_TIMEOUT_S_MIN]
     live = [member for member in job.live() if member.health.quarantine is None] if late else []
@@ -41,6 +43,7 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         peers = [
             peer
             for peer in live
+            # ``answer`` is a member's last quorum.
             if peer.step >= (lowest_step if peer.answer is member.answer else member.step)
         ]
         waited_s = max((peer.watchdog.waited_s(now) for peer in peers), default=0.0)
@@ -69,6 +72,7 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
             text = f"left behind after its peers had waited for {format_duration(waited_s)}"
             cause = Cause(CauseKind.STALLED, text=f"{text}; wrap long operations in pause_progress()")
             busy = busy_ranks(member)
+            # Both calls evict the whole member. ``end_rank`` also names the only rank that is not waiting.
             if len(busy) == 1:
                 member_list.end_rank(busy[0], Trigger.STALLED, cause, now)
             else:

@@ -3,6 +3,14 @@
 A *member* is a replica that has joined a job. It *heals* by loading the training state from a peer. The *data
 path* is the network that collectives use, and a *probe* tests it by having ranks connect to their peers. A
 *quarantined* member is kept out of quorums. It runs *trial steps* on its own, which never commit.
+
+For each quorum, ``quorum.requests`` calls ``on_quorum_request``, ``eligible``, ``admit``, ``directive`` and
+``on_quorum_formed``, in this order. ``admit`` runs the *review*, which assigns the blame for the last step
+from the members' step reports. ``Core`` calls ``check`` periodically.
+
+A *slot* here is one rank of a member, and ``member.request`` is set while the member waits for a quorum.
+``job.health.quorum`` is the last quorum that this lighthouse has formed, whereas ``job.last_quorum`` may also
+be one that the members have reported after a lighthouse restart.
 """
 
 from __future__ import annotations
@@ -96,6 +104,7 @@ class _ProbeState:
 
     commits: int = 0
     rounds: int = 0
+    """The number of completed probes. Each one doubles the pause before the next."""
     next_at: float = 0.0
     is_running: bool = False
     failed: frozenset[Link] = frozenset()
@@ -118,6 +127,8 @@ class HealthMonitor:
         self._members = members
         self._timers = timers
         self._outbox = outbox
+        # Ranks cache their probe results by ID. The epoch in the high bits keeps a restarted lighthouse from
+        # reusing an ID, and the 1 skips ``STACK_TRACE_REQUEST_ID``.
         self._probes = Probes(outbox, count((epoch << 20) + 1).__next__)
         self._quarantines = Quarantines(options, members, self._probes, outbox)
         self._review = Review(options, self._quarantines, outbox)
@@ -131,8 +142,10 @@ class HealthMonitor:
         report = participant.report
         if report is not None:
             participant = Participant(*participant[:-1])  # ``report`` is the last field
+        # ``round`` numbers a member's requests, so a resent request has the same value.
         is_new = record.request is None or record.request.round != participant.round
         if is_new and record.must_heal and record.request is not None:
+            # A forced heal stays due until the member reports a heal, or moves to another step.
             record.must_heal = participant.step == record.request.step and not (report and report.has_healed)
         record.request = participant
         record.report = report
@@ -156,6 +169,7 @@ class HealthMonitor:
         """Return the participants of the next quorum, or the reason why that quorum cannot form yet."""
         health = job.health
         members = [job.members[participant.replica_id] for participant in participants]
+        # Without this quarantined member, the job would go back to an older state. Readmit it or wait for it.
         holder = sole_state_holder(job, participants)
         if holder is not None and holder.request is not None:
             self._quarantines.release(job, holder, "it holds the only up-to-date state", now)
@@ -174,6 +188,7 @@ class HealthMonitor:
         if healers := [member for member in members if member.health.must_heal]:
             source_step = max([member.step for member in members if member not in healers], default=-1)
             for member in healers:
+                # Cancel the forced heal of a member that is ahead of all others, because it has no source.
                 member.health.must_heal = member.step <= source_step
         # ``committed_in`` is the ID of the quorum in which a member last committed a step. Setting it to 0
         # makes the member look outdated, which forces the member to heal.
@@ -208,6 +223,7 @@ class HealthMonitor:
         step = max([participant.step for participant in quorum.participants])
         if quorum.directive is not None and quorum.directive.is_late:
             return  # the job has ended, so its members exit without training
+        # The last step has failed only if an up-to-date member of that same quorum did not commit it.
         has_failed = last is not None and any(
             participant.gave_up_step
             and participant.step == step
@@ -219,6 +235,8 @@ class HealthMonitor:
         incumbents = set(job.last_quorum.members if job.last_quorum else ())
         for member in [job.members[participant.replica_id] for participant in quorum.participants]:
             if (member.replica_id, member.incarnation) not in incumbents:
+                # The first steps after a join may be slow, so ``hangs`` and ``progress`` treat them as
+                # warm-up.
                 member.health.commits_at_join = health.progress.commits
                 health.progress.commits_at_last_join = health.progress.commits
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
@@ -230,6 +248,7 @@ class HealthMonitor:
         health.is_reviewed = False
         health.is_aborted = False
         if has_failed and job in self._probing:
+            # Only a commit resets the count, so a step that keeps failing would otherwise run out of probes.
             self._probing[job].rounds = min(1, self._probing[job].rounds)
 
     def trial_directive(self, member: Member) -> Directive:
@@ -277,6 +296,7 @@ class HealthMonitor:
             member.health.straggler = found.get(member.replica_id)
             if member.replica_id not in known:
                 member.health.straggler_since = now, progress.commits
+        # A limit of 0 disables quarantines.
         limit = self._options.quarantine_after
         blamed = nonfinite_blames({m.replica_id: m.nonfinite_steps for m in members}, limit)
         if self._options.evict_stragglers and found and len(times) == len(members):
@@ -325,6 +345,8 @@ class HealthMonitor:
     def _should_probe(self, job: Job, members: Sequence[Member], now: float) -> bool:
         progress = job.health.progress
         failures = [member.health.report.failure for member in members if member.health.report]
+        # ``LOCAL`` is an error in a member's own training loop. Without one, repeated failures suggest the
+        # network.
         if progress.failed_in_a_row > 1 and Failure.LOCAL not in failures:
             return True
         waiting = [member for member in members if not busy_ranks(member)]
@@ -348,10 +370,11 @@ class HealthMonitor:
             return
         probing.next_at = now + PROBE_PAUSE_S * 2**probing.rounds
         probing.rounds += 1
-        if failed is not None:
+        if failed is not None:  # None means that the probe was inconclusive
             job.health.failed_links = confirmed_failures(failed, probing.failed)
             job.health.probed_commits = commits
             if failed and not job.health.failed_links:
+                # A single failed connection may be a brief outage, so repeat the probe now to confirm it.
                 probing.next_at = now
             probing.failed = failed
             if self._options.quarantine_after:
@@ -406,12 +429,15 @@ class HealthMonitor:
             )
             if job.live():
                 add_stall(job, assessment.culprit, assessment.reason, now)
+            # Record the job's running time and its losses so far. ``stall_cost_s`` takes the differences, so
+            # that time that is charged to a failure during the stall is not counted twice.
             cost = job.incidents.cost(now)
             observed_s = job.incidents.observed_s(began_at)
             health.stall = Stall(incident, observed_s, cost.seconds_settled or 0.0)
         health.stall.incident.reason = clipped(assessment.reason)
         health.stall.incident.replica_id = health.stall.incident.replica_id or assessment.culprit
         member = job.members.get(name)
+        # A member without a step report runs an earlier release, which does not know ``Diagnose``.
         if member is not None and member.health.report is not None:
             for slot in busy_ranks(member)[:1]:
                 self._outbox.send(slot.listener_peer, Diagnose(STACK_TRACE_REQUEST_ID, ()))

@@ -3,6 +3,9 @@
 Like a collective, a probe connects ranks that have the same index in different replicas. A *round* is a set
 of probes that are requested together. If a rank does not answer or a member dies, the round is inconclusive,
 because partial results could put the blame on the wrong end of a link.
+
+A ``Slot`` is the lighthouse's record of one rank. The rank receives ``Diagnose`` through its listener, and
+answers in ``client.membership.diagnosis``.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ class _ProbeRound:
 
 
 def can_probe(member: Member) -> bool:
+    """Return whether all ranks have joined, and the member's process group tolerates test connections."""
     report = member.health.report
     return report is not None and report.accepts_probes and member.complete
 

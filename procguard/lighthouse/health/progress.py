@@ -41,6 +41,7 @@ class History:
         started_at, commits_at_start = self._start
         duration_s = now - started_at
         steps = commits - commits_at_start
+        # Extend an interval that is shorter than a slow step, which would otherwise show a throughput of 0.
         if duration_s < self._width_s or (not steps and duration_s < 2 * step_s):
             return
         self._intervals.append(_Interval(now, duration_s, steps, replicas))
@@ -95,6 +96,7 @@ class Progress:
         self.replicas = 0
         self.configured_size = 0
         self._seen_size = 0
+        """The size of the largest quorum, minus the replicas that have since left gracefully."""
         self._gap_start: float | None = None
         self._is_disrupted = False
         self.pace = StepTimeEstimator()
@@ -148,9 +150,12 @@ class Progress:
         if self._is_disrupted or (
             gap_s > (self._fixed_timeout_s or STALL_FLOOR_S) and gap_s > self.stall_after_s
         ):
+            # After a failure or a stall, only the usual step time was useful, and the rest of the gap is
+            # lost.
             productive_s = min(gap_s, steps * (self.step_s or 0.0))
         if not self._is_disrupted:
             self.pace.observe(gap_s, steps, is_warmup=self.commits < self.commits_at_last_join + WARMUP_STEPS)
+        # Both sums are in replica-seconds, so that a missing replica lowers the goodput.
         self._productive_s += productive_s * min(self.replicas, self.full_size)
         self._available_s += gap_s * self.full_size
         self.step = step

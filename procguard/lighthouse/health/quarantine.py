@@ -12,6 +12,9 @@ check. A member with too many strikes is told to exit, unless the job still need
 Members that are quarantined for reporting errors are treated leniently, because a training loop may report an
 error just to skip a batch. They need only one successful trial step. Before being told to exit, they also get
 one chance to *heal*, that is, to load the training state from a peer.
+
+``member.health`` is a ``records.MemberHealth``. Its ``strikes`` add up across quarantines, whereas
+``Quarantine.strikes`` counts those of the current one. A *final* quarantine ends with the member's exit.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ def mark_current(job: Job, members: Sequence[Member]) -> None:
     """
     newest = max([_state_version(member) for member in members])
     newest_step, _ = newest
+    # A restarted lighthouse has no earlier flags, so it takes the members of the restored quorum as current.
     claimed = dict(job.last_quorum.members) if job.is_quorum_restored and job.last_quorum else {}
     for member in members:
         state = _state_version(member)
@@ -141,6 +145,7 @@ class Quarantines:
                     self.release(job, other, f"its bad link is explained by replica {name}", now)
                     other.health.score = 0
                     other.health.strikes = 0
+            # The job cannot spare this member, so try to repair it in place.
             elif can_force_heal(member, blame, [m for m in others if m.replica_id not in blamed], now):
                 member.health.must_heal = True
                 member.health.forced_heal_at = now
@@ -156,6 +161,7 @@ class Quarantines:
         record.was_quarantined_for_errors = blame.fault is Fault.ERROR
         incident = health.add_incident(HealthIncidentKind.QUARANTINE, member.replica_id, blame.reason, now)
         trial_s = record.report.compute_s if record.report else 0.0
+        # A check needs the result of a trial step, so wait at least as long as a step takes.
         backoff_s = max(self._options.quarantine_backoff_s, min(trial_s, BACKOFF_S_MAX))
         record.quarantine = Quarantine(blame, incident, backoff_s, now)
         record.straggler = None
@@ -173,6 +179,7 @@ class Quarantines:
         assert quarantine is not None
         record.strikes += 1
         quarantine.strikes += 1
+        # Until a member with errors has had its chance to heal, earlier quarantines must not make it exit.
         is_first_period = quarantine.blame.fault is Fault.ERROR and not record.has_tried_healing
         strikes = quarantine.strikes if is_first_period else record.strikes
         doublings = min(record.strikes, self._options.quarantine_probes) - 1
@@ -246,6 +253,7 @@ class Quarantines:
                 self._strike(job, member, now)
             elif can_compute or quarantine.clean_steps >= CLEAN_STEPS_MIN:
                 quarantine.is_probing = True
+                # The number of targets is limited, so begin with the peers that the member could not reach.
                 peers = sorted(quorum_members(job), key=lambda m: m.replica_id not in quarantine.blame.peers)
                 peers = [peer for peer in peers if peer is not member][:PROBE_TARGETS_MAX]
                 pairs = [pair for peer in peers for pair in ((member, peer), (peer, member))]
@@ -275,6 +283,7 @@ class Quarantines:
         self, job: Job, member: Member, quarantine: Quarantine, failed: frozenset[Link] | None, now: float
     ) -> None:
         quarantine.is_probing = False
+        # Ignore an inconclusive probe (None), and one whose quarantine has ended in the meantime.
         if failed is None or member.health.quarantine is not quarantine:
             return
         if failed:

@@ -7,6 +7,9 @@ previous step. Either of two counters can trigger a quarantine:
   made its peers time out. Each commit lowers the score by ``CREDIT_PER_COMMIT``.
 - The *error count* is the number of errors that the replica itself has reported since its last commit.
   Occasional errors, such as those reported on purpose to skip a batch, do not cause a quarantine.
+
+In a report, ``Failure.LOCAL`` is an error in the replica's own training loop, and ``Failure.PEER`` a failed
+or aborted collective. ``attribution`` finds the culprit, and ``quarantine`` carries out the decision.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ class Review:
         health = job.health
         last = job.health.quorum
         assert last is not None
+        # ``answer`` is the last quorum that a member has received.
         survivors = [member for member in members if member.answer is last]
         self._credit_commits(job, survivors)
         reports = {  # ignore stale reports from earlier quorums
@@ -64,6 +68,7 @@ class Review:
             for member in survivors
             if (report := member.health.report) is not None
         }
+        # ``HealthMonitor`` sets ``eviction`` between quorums, for stragglers and non-finite gradients.
         blamed = {m.replica_id: m.health.eviction for m in survivors if m.health.eviction is not None}
         if any(report.nonfinite_steps for report in reports.values()):
             blamed |= nonfinite_blames({n: r.nonfinite_steps for n, r in reports.items()}, self._limit)
@@ -76,6 +81,8 @@ class Review:
         health.failed_links = frozenset()
         remaining = self._quarantines.impose(job, members, blamed, now) if blamed and self._limit else members
         failures = {report.failure for report in reports.values()}
+        # These failures involve no timeout, so the same members would repeat them in a tight loop. A change
+        # of members may remove the cause, and is not delayed.
         fails_quickly = Failure.LOCAL in failures or failures == {Failure.PEER}
         repeats = health.progress.failed_in_a_row - BACKOFF_AFTER_FAILURES
         if fails_quickly and repeats >= 0 and len(remaining) == len(survivors) == len(last.participants):
@@ -107,6 +114,7 @@ class Review:
         ``extra_errors`` is raised to twice the error count, but no higher than ``EXTRA_ERRORS_MAX``.
         """
         if record.was_quarantined_for_errors:
+            # The readmission has reset the count, so add back the errors that led to the quarantine.
             record.errors += self._limit + record.extra_errors
             record.strikes = 0
             record.was_quarantined_for_errors = False
@@ -115,7 +123,10 @@ class Review:
         record.has_tried_healing = False
 
     def _score_wrong_results(self, job: Job, reports: Mapping[str, StepReport]) -> dict[str, Blame]:
-        """Count the wrong results that repeats have proven. Return the members that should be quarantined."""
+        """Count the wrong results that repeats have proven. Return the members that should be quarantined.
+
+        A *repeat* computes a suspicious step again. The trainers compare the results and report the culprit.
+        """
         over_limit = {}
         commits = job.health.progress.commits
         for name in [name for name, report in reports.items() if report.had_wrong_result]:
@@ -137,6 +148,8 @@ class Review:
             missed, record.missed_quorum = record.missed_quorum, None
             if missed is None or record.report is None or record.report.quorum != missed.quorum_id:
                 continue
+            # The late member's report has only now arrived. Compare it with the saved report of the peer that
+            # timed out, whose name is irrelevant.
             blame = blame_late({"": missed.peer_report, member.replica_id: record.report}).get(
                 member.replica_id
             )
@@ -178,6 +191,7 @@ class Review:
                 continue
             if blame.fault is Fault.ERROR:
                 record.errors += 1
+                # ``is_at_fault`` is set once bad data no longer explains the errors (see ``batches``).
                 is_over_limit = record.errors >= self._limit + record.extra_errors and record.is_at_fault
             else:
                 record.score += 1
@@ -233,5 +247,6 @@ def _any_member_has_healed(job: Job, survivors: Sequence[Member]) -> bool:
     assert last is not None
     start = max([participant.step for participant in last.participants])
     behind = {participant.replica_id for participant in last.participants if participant.step < start}
+    # At step 0, no member is behind, but members heal to get the same initial state.
     reports = [member.health.report for member in survivors if member.replica_id in behind or not start]
     return any(report is not None and report.has_healed for report in reports)

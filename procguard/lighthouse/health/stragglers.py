@@ -47,6 +47,7 @@ def worth_evicting(
     overhead_s = max(0.0, step_s - longest_s)
 
     def rate(evicted: int) -> float:
+        """Return the batches per second after the evictions. The slowest replica left sets the pace."""
         return (len(compute_s) - evicted) / (compute_s[slowest_first[evicted]] + overhead_s)
 
     best = max(range(min(len(stragglers), max(0, max_evictions)) + 1), key=rate)

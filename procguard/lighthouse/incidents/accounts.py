@@ -79,6 +79,8 @@ class _JobAccount:
             self.reporter = token
         if launcher.standing and (self.deputy == self.reporter or self.deputy not in self.launchers):
             self.deputy = token
+        # ``END``, the alert for the end of a launch, has the same key in every launch, so ``ended_by`` tracks
+        # it.
         self.delivered.update(dict.fromkeys(key for key in report.delivered if key != END))
         for keys in self.posters, self.delivered:
             while len(keys) > KEYS_KEPT_MAX:
@@ -104,6 +106,8 @@ class Accounts:
         launcher = job.record_report(token, report, now)
         granted = []
         if token == job.reporter:
+            # A launcher that is only waiting (standing 0) has seen no training, and must not replace an
+            # account.
             if report.account and not launcher.ended_by and (launcher.standing or job.account is None):
                 job.account = report.account
                 job.account_at = now
@@ -156,6 +160,7 @@ class Accounts:
         for job_id, job in list(self._accounts.items()):
             while job.launchers and now - next(iter(job.launchers.values())).heard_at > WRITER_SILENT_S:
                 job.launchers.popitem(last=False)
+            # Drop the alerts that the launchers have had time to post.
             job.withheld = [(at, alert) for at, alert in job.withheld if job.heard_at - at < COVERED_S]
             if not job.launchers:
                 self._outbox.effects += [alert for _, alert in job.withheld]
@@ -174,17 +179,22 @@ class Accounts:
             job.withheld = []
         else:
             poster = job.posters.get(alert.key, "")
+            # An undelivered alert passes to another launcher only once its first poster is gone.
             if alert.key in job.delivered or (poster != token and poster in job.launchers):
                 return False
             job.posters[alert.key] = token
             if alert.event == "replica_failed" and job.withheld and not poster:
+                # The launcher's alert replaces the lighthouse's own alert for the failure.
                 _, withheld_alert = job.withheld.pop(0)
                 alert = alert._replace(replica_id=alert.replica_id or withheld_alert.replica_id)
+        # Each webhook must get the alert once. With two webhooks, both sides post. With a shared one, only
+        # one side does.
         has_same_webhook = bool(report.webhook) and report.webhook == self._options.webhook
         has_own_alert = self._has_own_alert(alert, report)
         # An embedded lighthouse exits with its job, and its log is not shown, so its launcher posts instead.
         is_granted = not has_same_webhook or bool(self._options.owner and not has_own_alert)
         if not (poster or has_own_alert or (has_same_webhook and is_granted)):
+            # A ``Log`` with an ``event`` is posted to the lighthouse's webhook.
             self._outbox.effects.append(Log(logging.DEBUG, alert.text, alert.job_id, event=alert._asdict()))
         if not is_granted and alert.key != END:
             job.delivered[alert.key] = None

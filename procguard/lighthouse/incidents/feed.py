@@ -86,6 +86,7 @@ class Feed:
 
     def answer(self, request: FeedRequest, epoch: int, now: float) -> FeedAnswer:
         """Apply a launcher's request, and return the next page of events with their ages."""
+        # The name changes with the lighthouse and the launch, which makes launchers read from the start.
         name = f"{epoch}-{self._began_at:.3f}"
         # A feed that has been idle since before the launcher started belongs to an earlier launch.
         if request.feed != name and now - self._active_at > request.uptime_s:
@@ -93,6 +94,8 @@ class Feed:
         self.add_notes(request, now)
         if request.lighthouse_host:
             self._server = request.token, request.lighthouse_host
+        # The one launcher that sends ``is_writer`` always gets the role. Otherwise, the first one that
+        # has a directory for the report keeps the role until it goes silent.
         is_free = request.token == self._writer or now - self._writer_at > WRITER_SILENT_S
         if request.can_write and (request.is_writer or is_free):
             self._writer = request.token

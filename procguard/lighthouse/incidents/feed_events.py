@@ -33,6 +33,7 @@ def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
         return
     for name in sorted(feed.members.keys() - members.keys()):
         _add_left_out(job, name, now)
+    # ``lost_step`` is the step that the job had reached, if this quorum starts from an earlier one.
     if feed.has_lost_member and quorum.directive and quorum.directive.lost_step:
         # An exit report can name a later step than the last heartbeat did.
         feed.commit(quorum.directive.lost_step, job.health.progress.full_size, now)
@@ -90,14 +91,17 @@ def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: fl
     elif not notice.left or cause.leave_reason is LeaveReason.FAILED:
         kind = EventKind.FAILURE
     else:
+        # The script has exited with code 0 without calling ``shutdown``, or runs an earlier release.
         is_silent_exit = cause.leave_reason is LeaveReason.UNSTATED and cause.signal is None
         kind = EventKind.FINISH if notice.has_finished or is_silent_exit else EventKind.DEPARTURE
     membership = (member.replica_id, member.incarnation)
+    # ``_add_left_out`` has already added this replica's departure.
     if membership in feed.stopping:
         feed.stopping.remove(membership)
         if kind is EventKind.DEPARTURE:
             return
     undetected_s = 0.0
+    # A hung or suspended trainer's listener keeps sending heartbeats, so measure from the last commit.
     if cause.kind in (CauseKind.STALLED, CauseKind.STOPPED):
         undetected_s = job.health.progress.gap_s(now)
     elif kind is EventKind.FAILURE:
@@ -117,6 +121,7 @@ def _event_cause(cause: Cause, member: Member, slot: Slot | None) -> EventCause:
         return EventCause.NOT_BACK
     if cause.exit_code is None or cause.signal is not None:
         return EventCause.OTHER
+    # ``STOPPED`` is the exit code for SIGTERM, which the launcher may have sent because another rank failed.
     is_terminated = cause.exit_code == STOPPED and slot is not None and member.group_world_size > 1
     return EventCause.RANK_TERMINATED if is_terminated else EventCause.EXIT_CODE
 
@@ -125,6 +130,8 @@ def add_divergence(job: Job, quorum: Quorum, divergence: Divergence, now: float)
     """Add each diverged replica once, although every later check finds the same difference.
 
     Without a majority, the event names no replica.
+
+    A *verification*, which is the comparison that follows a heal, adds no event.
     """
     feed = job.feed(now)
     feed.diverged.difference_update(divergence.healing)

@@ -153,6 +153,7 @@ class IncidentLog:
         incident = Incident(number, notice, hosts, now, silent_s, notified_ranks, was_in)
         if notice.cause.kind in (CauseKind.HEARTBEAT_TIMEOUT, CauseKind.CONNECTION_LOST):
             incident.undetected_s = silent_s
+        # A hung or suspended trainer's listener keeps sending heartbeats, so measure from the last progress.
         elif notice.cause.kind in (CauseKind.STALLED, CauseKind.STOPPED) and was_in and self._progress_at:
             incident.undetected_s = now - self._progress_at
         self._incidents.append(incident)
@@ -214,6 +215,7 @@ class IncidentLog:
         self._times.record(step, self._productive_s(now))
 
     def _was_in_quorum(self, notice: Notice, last_quorum: QuorumClaim | None) -> bool:
+        # Build the set once per quorum, because many members can fail together.
         if last_quorum is not self._cached_quorum:
             self._cached_quorum = last_quorum
             self._cached_quorum_members = frozenset(last_quorum.members if last_quorum else ())
@@ -229,6 +231,7 @@ class IncidentLog:
             self._committed_step = step
             self._progress_at = now
             self._times.record(step, self._productive_s(now))
+        # A replica reaches the quorum's first step just by healing. Only a later step proves the recovery.
         if self._quorum is None or step <= self._quorum_start_step:
             return
         for incident in self._unhealed.pop(replica_id, ()):
@@ -249,6 +252,7 @@ class IncidentLog:
             return
         discarded_steps = 0 if self._discarded_step is None else 1
         steps = max(discarded_steps, self._committed_step - step)
+        # A rollback loses all training since the job first reached ``step``.
         if step < self._committed_step:
             seconds = self._productive_s(now) - self._times.seconds_at(step)
         # The step was discarded, and no member of the new quorum has committed it.

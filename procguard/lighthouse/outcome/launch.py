@@ -110,6 +110,8 @@ class Launch(Generic[M]):
             last = previous.current_record()
             self.record.lost_steps = last.lost_steps
             self.record.last_rollback = last.last_rollback
+            # A launch that follows an unfinished one inherits its step, so that a restart from an older state
+            # counts as lost steps.
             if last.finishers:
                 self.previous_step = last.step
             else:
@@ -169,6 +171,7 @@ class Launch(Generic[M]):
         if member.is_mirrored:
             return False  # its launchers keep a snapshot that outlives any one node
         step = member.newest_step
+        # Step 0 also stands for "no healthy peer", so it never counts as only one step behind.
         return self.peer_step(member) < max(step - 1, min(step, 1))
 
     def awaits_exit_code(self, now: float, exclude_node: int) -> bool:
@@ -178,6 +181,7 @@ class Launch(Generic[M]):
         is_restoring = self.restored_at is not None and now - self.restored_at < MAIN_SILENCE_S
         if is_restoring and (record.lacks_only_main or awaits_main(self.view(now))):
             return True
+        # Another replica has exited with 0, but the model is not saved until the main process does so too.
         if record.lacks_only_main:
             heard_at = [
                 node.reported_at for rank, node in self.nodes.items() if rank != exclude_node and node.running
@@ -198,6 +202,7 @@ class Launch(Generic[M]):
         if self.nodes and self.record.is_final:
             # After training ends, only the launchers know whether a replica's script is still running.
             return False
+        # An evicted holder that is not known to have exited may only be cut off, and can return.
         return any(member.live for member in self.members.values()) or any(
             self.is_holder(holder) and now - holder.state_since < UNRESPONSIVE_GRACE_S
             for holder in self.holders.values()

@@ -3,6 +3,10 @@
 A *launcher* is the process that starts and restarts the replica groups of one node. It reports their status
 periodically to the lighthouse (the quorum server), which replies using this module. A *launch* is one run of
 the job, including all replica restarts.
+
+A *view* is a summary of the launch's ``JobRecord``. Each launcher sends back the last view that it has
+received, from which a new lighthouse recovers the record. A view is *final* once the job has ended. A
+*holder* is a member of the last quorum, and so has the training state.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ class Launchers:
             return
         launch = self._launch_of(report, now)
         if launch is None:
+            # Without a view, the launcher keeps reporting until its launch can be decided.
             self._outbox.send(peer, LaunchStatus(self._ids.epoch, report.serial, None))
             return
         if launch.early_feed and not launch.is_running(now):  # the notes are from an earlier command
@@ -79,6 +84,8 @@ class Launchers:
         step = known.step
         if known.is_final and step <= launch.inherited_step + 1:
             step = 0  # the others only had their last step left
+        # ``inherited_step`` is the furthest that this lighthouse knows its predecessors to have got. If a
+        # node that was cut off knows of a later step, the job has gone back without noticing it.
         is_returning = report.epoch < self._first_epoch or report.node_rank not in launch.nodes
         if launch.has_trained and is_returning and step > launch.inherited_step:
             record.lost_steps += step - launch.inherited_step
@@ -107,6 +114,8 @@ class Launchers:
             and latest is not None
             and _node_missed_job_end(latest, report)
         ):
+            # This node has not seen the job end, so it may be late. If the job is being run again instead,
+            # one of the other nodes will begin a new launch during this wait.
             latest.waiting_since = min(latest.waiting_since, now)
             if not latest.is_running(now) and now - latest.waiting_since < self._join_timeout_s:
                 return None
@@ -119,9 +128,11 @@ class Launchers:
 
     def _is_obsolete(self, launch: Launch[Member], view: OutcomeView, group: GroupReport, now: float) -> bool:
         """Return whether a group can be stopped, because the job has ended and needs nothing more from it."""
+        # If the main process fails after training, restarted groups get a limited time to save the model.
         is_redo_overdue = now - launch.ended_at > UNRESPONSIVE_GRACE_S and launch.record.lacks_only_main
         if not (is_concluded(view) or is_redo_overdue) or _has_left(launch.record, group):
             return False
+        # No replica has joined the lighthouse, so only the launchers' reports are available.
         if not launch.record.has_members:
             return is_idle_restart(view, group)
         member = launch.members.get(group.group)
@@ -136,6 +147,8 @@ class Launchers:
         if not member.live and now - max(member.state_since, launch.ended_at) > UNRESPONSIVE_GRACE_S:
             return True  # an evicted replica has had enough time to save its state
         finishers = {departure.group for departure in view.departures}
+        # The members in ``synced_at_finish`` had kept up with the finisher, and may run their remaining
+        # steps.
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([holder.group for holder in launch.holders.values()]):
             # A replica that was wrongly presumed dead has finished the job. Meanwhile, the other replicas
@@ -167,6 +180,7 @@ def _has_left(record: JobRecord, group: GroupReport) -> bool:
     departure = record.departures.get(group.group)
     if departure is None or departure.reason not in GRACEFUL or departure.has_returned:
         return False
+    # The departed processes have exited, and the report describes new ones that have not trained yet.
     is_replacement = departure.exit_code is not None and group.step is None and group.departure is None
     return not is_replacement
 

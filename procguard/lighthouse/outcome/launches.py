@@ -19,6 +19,10 @@ the job again. The lighthouse decides by the replica's history:
 A launch's *holders* are the members of its last quorum, which hold the training state. A quorum that starts
 at an earlier step than they have reached is a *rollback*. ``admit_quorum`` delays it while a holder may
 return.
+
+A member's *provenance* comes from its launcher: the launch ID, a group name that survives restarts, and the
+*attempt*, which changes with each restart. A request's ``round`` counts the quorum requests of its process,
+so a value above 1 shows that the process has not just started. A record is *final* once the job has ended.
 """
 
 from __future__ import annotations
@@ -109,6 +113,7 @@ class Launches:
 
     def joined(self, job: Job, member: Member, hello: Hello, earlier: Member | None) -> None:
         """Assign a member to a launch. If its process is rejoining, ``earlier`` is its old ``Member``."""
+        # The process is new if nothing shows earlier contact with this lighthouse or a previous one.
         is_new = earlier is None and hello.claim is None and not (hello.rounds or hello.epoch)
         latest = self.latest.get(job.job_id)
         if is_new and latest is not None and _is_late_rank(latest, member, hello.group_rank):
@@ -117,6 +122,8 @@ class Launches:
             return
         launch = (earlier and earlier.launch) or self._launch_of(job.job_id, member, is_new=is_new)
         last = launch.members.get(member.group)
+        # The group was evicted, and no exit was reported. A new process implies that exit, whereas the same
+        # process returns with its state and so remains a holder.
         if last is not None and not last.live and not last.has_exited:
             if is_new:
                 last.has_exited = True
@@ -151,6 +158,8 @@ class Launches:
             return launch
         following = self._begin(job_id, launch)
         if origin.launch_id:
+            # The script has begun another training loop. Its launchers keep running, so move them and their
+            # IDs along.
             following.previous_phase = launch.record
             following.nodes = launch.nodes
             following.record.replicas = launch.record.replicas
@@ -175,6 +184,7 @@ class Launches:
             started_attempt, departed_ranks = launch.started_ranks[member.group]
             if started_attempt == attempt:
                 departed_ranks.update(member.slots)
+        # A replica that leaves before an operator's stop request has reached it has finished, not stopped.
         missed_drain = bool(member.stop_reason) and member.stop_sent_step is None
         reason = reason or _DEFAULT_LEAVE_REASONS[StopScope.NONE if missed_drain else member.stop_scope]
         was_holder = launch.is_holder(member)
@@ -191,6 +201,8 @@ class Launches:
                 }
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
+            # The replicas that have kept up with this one may still run their remaining steps. See
+            # ``_is_retry``.
             launch.synced_at_finish = launch.synced
         record.depart(Departure(member.group, reason, member.step, attempt, is_main=is_main))
 
@@ -233,6 +245,8 @@ class Launches:
         latest = self.latest.get(job.job_id) or self._begin(job.job_id, None)
         steps: dict[Launch[Member], int] = {}
         for member in members:
+            # A new process without a launch ID was assigned only provisionally, and follows the latest
+            # launch.
             is_tied = (member.provenance or _NO_PROVENANCE).launch_id or (
                 member.request and member.request.round > 1
             )

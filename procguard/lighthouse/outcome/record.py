@@ -9,6 +9,9 @@ with 0. Each trainer states in its departure whether it is that process.
 
 The lighthouse (the quorum server) keeps the authoritative record. Each *launcher*, the process that starts
 and restarts a node's replicas, falls back to its own copy while the lighthouse is unreachable.
+
+A departure's ``attempt`` identifies one start of the group, and ``has_returned`` means that the group has
+restarted since. Its ``exit_code`` is None until a launcher reports it. ``DONE`` is exit code 0.
 """
 
 from __future__ import annotations
@@ -105,6 +108,7 @@ class JobRecord:
             self.step = max(self.step, report.step or 0)
         last = self.departures.get(report.group)
         stated = report.departure
+        # A late trainer has relayed that a peer finished the job (``DepartureFile.record_peer_finished``).
         if stated is not None and stated.group != report.group:
             self.depart(stated)
             stated = None
@@ -118,6 +122,8 @@ class JobRecord:
                 self._continuing.add((report.group, node_rank))
             return
         last = self.departures.get(report.group)
+        # The group has exited. If these processes gave no reason, only exit code 0 keeps that from being a
+        # failure.
         if last is None or last.has_returned:
             last = Departure(report.group, LeaveReason.FAILED, 0)
         elif stated is not None and last.reason is not LeaveReason.FINISHED:
@@ -180,6 +186,7 @@ class JobRecord:
         finished = [
             departure for departure in self.departures.values() if departure.reason is LeaveReason.FINISHED
         ]
+        # If all replicas have succeeded, the job has finished even if their steps differ.
         if 0 < self.replicas <= sum(departure.exit_code == DONE for departure in finished):
             return finished
         return [

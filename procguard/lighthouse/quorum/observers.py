@@ -82,11 +82,13 @@ class Observers:
         record = self._records.setdefault(job, _Record()) if observes else self._records.get(job)
         if record is None:
             return False
+        # ``round`` numbers a member's requests, so this one has already been answered.
         if member in record.answers and participant.round <= record.answers[member].request_number:
             self.resend_reply(member, peer, participant.round)
             return True
         record.answers.pop(member, None)
         earlier = record.waiting.pop(member, None)
+        # A time to live of 0 withdraws the request.
         if observes and not request.ttl_s:
             self._outbox.acknowledge(peer, Ack(KIND_OF[QuorumRequest], request.token))
         elif observes and not member.has_requested:
@@ -95,6 +97,7 @@ class Observers:
                 participant, earlier.asked_at if earlier else now, now + request.ttl_s
             )
             self._members.mark_changed(job.job_id)  # schedule a check of the observer's timeout
+            # Answer a retry, because a client reconnects if it receives nothing.
             if earlier is not None:
                 self._outbox.send(peer, QuorumWaiting(Reason.QUORUM_STANDS, 0, 1, ()))
         return observes
@@ -138,6 +141,7 @@ class Observers:
                     peer.health.request._replace(ranks=()) for peer in ahead if peer.health.request
                 ]
                 self._send(job, record, [member], {}, unavailable_sources)
+        # At the same step, the state that a later quorum has committed is the newer one.
         newest = max([(source.step, source.committed_in) for source in sources.values()], default=None)
         sources = {m: source for m, source in sources.items() if (source.step, source.committed_in) == newest}
         if served:
@@ -158,6 +162,7 @@ class Observers:
         unavailable_sources: list[Participant],
     ) -> None:
         requesting = sources | {member: record.waiting.pop(member).participant for member in observers}
+        # Checksums and stop requests are left to the regular quorum, because this one runs no step.
         participants = [
             participant._replace(
                 data=split_checksum(participant.data)[0], stops=StopScope.NONE, stop_reason="", report=None
@@ -167,6 +172,7 @@ class Observers:
             )
         ]
         directive = Directive(observers=tuple([member.replica_id for member in observers]))
+        # A transfer quorum runs no collectives, so it needs no ID.
         quorum = Quorum(QuorumId(0, 0), job.job_id, tuple(participants), directive=directive)
         record.answers |= {member: _Answer(request.round, quorum) for member, request in requesting.items()}
         peers = tuple([member.request_peer for member in requesting])

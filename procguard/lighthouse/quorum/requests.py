@@ -3,6 +3,11 @@
 Each replica (a *member* of the job) requests a quorum before a training step. This module collects the
 requests, asks the ``rules`` module whether a quorum can form, and answers all participants together. Members
 reuse a *standing quorum* for step after step, without new requests, until it is invalidated.
+
+``Core`` calls ``request`` for each message, and then ``invalidate_standing`` and ``decide`` for each job that
+is marked as changed. A request's ``round`` is its sequence number, which a retry repeats. A *restored* quorum
+was formed by an earlier lighthouse and reported by its members. An *observer* is a starting replica that only
+fetches the state (see ``observers``).
 """
 
 from __future__ import annotations
@@ -118,6 +123,7 @@ class QuorumRequests:
         if is_outdated:
             self._outbox.counters["quorum requests of an older round"] += 1
             return
+        # A time to live of 0 withdraws the request.
         if not request.ttl_s:
             self._withdraw(peer, member, request, now)
             return
@@ -131,6 +137,7 @@ class QuorumRequests:
         member.request = participant
         member.request_expires_at = now + request.ttl_s
         member.step = participant.step
+        # Evaluating the rules for every request would be slow in a large job, so wait until one can matter.
         if job.requests_missing <= 0 or participant.shrink_only or job.has_standing_quorum:
             self._members.mark_changed(job.job_id)
 
@@ -208,10 +215,14 @@ class QuorumRequests:
         ]
         has_joiner = bool(requesting) or self._observers.are_waiting(job)
         regroup = None
+        # A member's request ends the quorum now, because every step needs all members. Other changes are
+        # scheduled for a later step, so that no step is lost.
         if steps:
             regroup = standing.on_member_request(min(steps), now)
         elif (has_joiner and not job.shrink_only) or _has_departing_member(job, standing):
             regroup = standing.schedule_regroup(_max_reported_step(job, standing), now)
+        # No message is needed if a failure notification has ended the quorum, or all members have sent
+        # requests.
         if regroup is not None and not standing.is_departure_published and len(steps) < len(standing.members):
             job.notices.regroup(regroup)
 
@@ -222,7 +233,7 @@ class QuorumRequests:
         standing = job.standing
         conditions = Conditions(
             job.min_replicas,
-            self._timers.is_running(Timer.SETTLE),
+            self._timers.is_running(Timer.SETTLE),  # members are still reconnecting after a restart
             job.is_quorum_restored and not _previous_quorum_is_gone(job),
             job.join_timeout_expired,
             is_quorum_in_use=standing is not None and standing.may_be_training(now),
@@ -233,6 +244,7 @@ class QuorumRequests:
         if outcome is None:
             outcome = decide(self._statuses(job, live, now), job.last_quorum, conditions)
         job.join_timeout_expired = False
+        # The sources' requests were answered with the transfer. They send new ones when it is done.
         if sources := self._observers.start_transfers(job, now, can_form_quorum=isinstance(outcome, Formed)):
             for member in sources:
                 member.end_request(now)
@@ -263,6 +275,7 @@ class QuorumRequests:
         if waiting.reason is Reason.TOO_FEW_REPLICAS and not waiting.missing:
             participants = tuple([member.request for member in live if member.request])
             if rejection := self._members.launches.reject_too_few(job, participants):
+                # The rejection is delivered as a quorum whose directive forbids training.
                 self._form(job, Formed(participants, ()), rejection, now)
                 return
         self._set_waiting(job, waiting, now)
@@ -360,6 +373,7 @@ class QuorumRequests:
         members = tuple([(p.replica_id, p.incarnation) for p in participants])
         last = job.last_quorum
         is_new = last is None or last.quorum_id.epoch != self._ids.epoch or last.members != members
+        # A failed step has aborted the process groups, which reconnect only under a new quorum ID.
         if last is None or is_new or max([p.commit_failures for p in participants]):
             quorum_id = QuorumId(*self._ids.next())
             job.is_quorum_restored = False
@@ -367,6 +381,7 @@ class QuorumRequests:
         else:
             quorum_id = last.quorum_id
         lease_s = self._settings.standing_lease_s if _is_reusable(participants) and not start.is_late else 0.0
+        # ``formation`` numbers the standing quorums, which can share an ID. 0 marks a single-step quorum.
         formation = 0
         if lease_s > 0:
             job.standing_quorum_count += 1
@@ -446,10 +461,12 @@ def _is_reusable(participants: Sequence[Participant]) -> bool:
             or participant.committed_in != committed_in
         ):
             return False
+    # At step 0, members may still load one replica's initial state, and a diverged member may have to heal.
     return step > 0 and divergence_among(participants) is None
 
 
 def _previous_quorum_is_gone(job: Job) -> bool:
+    """Return whether all members of the last quorum have exited or been replaced, so that none can return."""
     members = job.last_quorum.members if job.last_quorum else ()
     replaced = {member.replica_id for member in job.live()}.union(job.launch.dissolved if job.launch else ())
     return all(

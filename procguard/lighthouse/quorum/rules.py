@@ -79,6 +79,7 @@ def decide(
     was_in = frozenset(previous.members) if previous else frozenset()
     incumbents = [m for m in live if (m.replica_id, m.incarnation) in was_in]
     candidates = [m for m in live if m.request and not m.suspect]
+    # A second quorum would split the job while the members of the first may still be training.
     if conditions.is_quorum_in_use and previous and candidates:
         names = tuple([name for name, _ in previous.members])
         return _waiting_for(Reason.QUORUM_STANDS, len(names), names)
@@ -90,8 +91,11 @@ def decide(
     if too_few:
         return too_few
     absent = _missing_ids(incumbents, candidates)
+    # All survivors of the last quorum are ready, so training does not wait for replicas that are still
+    # joining.
     if incumbents and not absent:
         return _formed(candidates, ())
+    # The replicas with the training state may not have reconnected yet.
     if not incumbents and conditions.settling:
         return Waiting(Reason.SETTLING, 0, 1)
     if conditions.join_timeout_expired:
@@ -136,6 +140,7 @@ def _check_quorum_size(
         return Waiting(Reason.TOO_FEW_REPLICAS, have, min_replicas, _missing_ids_truncated(live, candidates))
     counted = sum(m.counts_toward_majority for m in live)
     candidates_counted = sum(m.counts_toward_majority for m in candidates)
+    # Only one set of replicas can be a majority, which keeps two halves of a job from training separately.
     if 2 * candidates_counted <= counted:
         missing = _missing_ids_truncated(live, candidates)
         return Waiting(Reason.NO_MAJORITY, candidates_counted, counted // 2 + 1, missing)

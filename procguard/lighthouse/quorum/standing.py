@@ -9,6 +9,10 @@ quorum cannot complete another step, so the next quorum may form without waiting
 
 To change the membership, the lighthouse broadcasts a ``Regroup`` message, which tells the members at which
 step to request a new quorum. That step is far enough ahead for every member to be notified in time.
+
+An ``at_step`` of 0 means immediately. A ``Regroup`` with ``is_over`` also makes the members abandon a step
+that they have begun. ``QuorumRequests.invalidate_standing`` drives this class, and ``client.step.fence`` is
+the members' side.
 """
 
 from __future__ import annotations
@@ -121,6 +125,8 @@ class StandingQuorum:
         if not self.is_over:
             self.is_over = True
             self._over_at = now
+        # A request at the announced step is expected. The other members get ``REGROUP_GRACE_S`` to follow,
+        # before a second message releases any that have begun the next step.
         known = self.regroup
         if (
             known is not None

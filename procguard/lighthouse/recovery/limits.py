@@ -50,9 +50,11 @@ def with_attempt(history: JobHistory, report: AttemptReport) -> JobHistory:
 def with_failure(before: JobHistory, report: AttemptReport, restart_count: int) -> JobHistory:
     """Add an attempt that has failed. ``restart_count`` is the one that it ran with."""
     history = with_attempt(before, report)
+    # The weights have become NaN again in the steps that the job repeated.
     if report.has_repeated_nan and not report.limits.is_stalled_explicit:
         return history  # the spares limit these restarts, and training can continue after the last one
     has_advanced = history.highest_step != before.highest_step or report.has_renewed_timer
+    # A script that reports neither steps nor timers would always look stalled, so its restarts do not count.
     reports_progress = history.highest_step is not None or history.has_timers
     if report.limits.is_stalled_explicit and history.earlier_launches_s:
         reports_progress = True
@@ -95,6 +97,7 @@ def reached_limit(
     ``has_remedy`` means that something is left to try, such as a spare.
     """
     is_stalled = limits.stalled is not None and incident.stalled_restarts >= limits.stalled
+    # A limit that the user has set applies exactly, without the retry period.
     if is_stalled and limits.is_stalled_explicit:
         return STALLED_RESTARTS
     # The last attempt must begin after the retry period, or it could not outlast an outage of that length.
@@ -102,6 +105,8 @@ def reached_limit(
         return ""
     if is_stalled:
         return STALLED_RESTARTS
+    # ``stepless`` is the default of ``--max-restarts``. An explicit value is ``total``, and counts all
+    # restarts.
     if limits.stepless is not None and incident.stepless_failures > limits.stepless:
         return MAX_RESTARTS
     return ""

@@ -11,6 +11,10 @@ last one then fails again without a step, the node whose failure is the oldest g
 An *attempt* is one start of the workers. The nodes of the last attempt are the *members*, and a *spare* is a
 node that waits. After each attempt, ``policy.decide`` updates the immutable ``NodeHistory`` with ``aged`` and
 ``with_failure``, and then calls ``place``.
+
+``NodeHistory.failures`` names a node once per failure, and expires. ``suspects`` keeps the order of the
+failures even after that, to choose among the spares. A trial's ``followers`` are the nodes on which its rank
+has failed since it left the first node.
 """
 
 from __future__ import annotations
@@ -88,6 +92,7 @@ def with_failure(
 
     ``is_stuck`` means that the attempt has completed no step, in a job that reports its steps.
     """
+    # Either end of a broken link may be faulty, so ``_unwanted`` decides from all links together.
     if origin.links:
         return history._replace(links=(*history.links, *origin.links))
     node = origin.node
@@ -136,6 +141,7 @@ def place(history: NodeHistory, cluster: Cluster) -> Placement:
 
     for text in _describe(history.excluded, excluded, nodes, cluster):
         history = _with_action(history, text)
+    # Forget the nodes that are gone, and the links and drains that this placement has had to disregard.
     live = cluster.hosts
     outside = cluster.hosts.keys() - set(nodes)
     history = history._replace(
@@ -186,6 +192,7 @@ def _unwanted(history: NodeHistory, cluster: Cluster) -> Iterator[Exclusion]:
     if links := [link for link in history.links if usable.issuperset(link)]:
         # In a tie, choose a node that is out already, then one with failures, then the highest rank.
         order = sorted(cluster.members, key=history.failures.count) + sorted(usable - set(cluster.members))
+        # The cover is the smallest set of nodes that includes one end of every broken link.
         for name in smallest_cover(links, order):
             peers = {a if b == name else b for a, b in links if name in (a, b)}
             yield Exclusion(name, clipped(f"it cannot exchange data with {_format_nodes(peers, cluster)}"))

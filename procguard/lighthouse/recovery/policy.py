@@ -12,6 +12,9 @@ lighthouse, or a launcher without one, calls ``decide`` between attempts. That p
 A *warm* attempt forks its workers from the *standby*, a process with preloaded packages. A *cold* one starts
 new interpreters. The *buffers* are the shared memory for snapshots, which the job can do without if memory
 runs out.
+
+A field such as ``buffers_blamed_s`` is the time for which a conclusion remains in force, so 0 means that it
+does not apply. A *repeated NaN* is one that has returned after the job went back and repeated the steps.
 """
 
 from __future__ import annotations
@@ -75,6 +78,7 @@ def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
     # Each node is a reason to continue only once, so that an incident cannot move in circles.
     replaced = set(cluster.members) - {*placement.nodes, *history.incident.replaced}
     has_moved = bool(replaced)
+    # A repeated NaN does not end the job here: the spares limit those restarts, and then training continues.
     if attempt.has_failed and not report.has_repeated_nan:
         has_remedy = has_moved or _begins_to_free_memory(previous, history)
         if option := limits.reached_limit(previous, history.incident, report.limits, has_remedy=has_remedy):
@@ -86,6 +90,7 @@ def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
     has_spare = bool(nodes.spares(placement.history, placed, history.incident.nodes))
     retries_nan = previous.retries_nan
     if report.has_nan:
+        # Another restart for a NaN can help only if it runs on other hardware.
         retries_nan = has_moved if report.has_repeated_nan and attempt.has_failed else has_spare
     has_same_nodes = set(placement.nodes) == set(cluster.members)
     can_waiting_help = attempt.has_failed and not (has_moved or report.has_nan)
@@ -101,6 +106,8 @@ def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
     if can_waiting_help and history.incident.failed_resumes >= FAILED_RESUMES_MIN:
         # A spare is of use only if the failures point to a node.
         planned = decision._replace(has_spare=has_spare and origin is not None)
+        # The snapshot itself may cause the failures. An older state loses steps, so only the last attempt
+        # uses one.
         is_last = limits.limit_on_failure(planned, AttemptReport(report.limits), attempt.restart_count + 1)
         decision = decision._replace(uses_older_state=bool(is_last))
     return NextAttempt(_explained(decision, attempt, has_moved=has_moved), placement)
@@ -156,10 +163,12 @@ def _begins_to_free_memory(previous: Decision, history: JobHistory) -> bool:
 
 def _origin(attempt: Attempt, report: AttemptReport, history: JobHistory) -> FailureOrigin | None:
     """Return where the failure began, or None if no node is to blame."""
+    # The first measure against an OOM kill is to drop the buffers, so the node is not blamed yet.
     if not attempt.has_failed or _begins_to_free_memory(attempt.decision, history):
         return None
     if not report.has_nan:
         return attempt.origin
+    # The all-reduce spreads a NaN to all ranks. A node is to blame only if it alone has computed one.
     sources = [
         FailureOrigin(name, node_report.nan_rank)
         for name, node_report in attempt.reports.items()
@@ -247,6 +256,7 @@ def _explained(decision: Decision, attempt: Attempt, *, has_moved: bool) -> Deci
     if history.standby_blamed_s > previous.history.standby_blamed_s:
         length = format_duration(history.standby_blamed_s)
         measures.append((f"cold for the next {length}", "a cold start succeeded where a warm one had failed"))
+    # The console shows the sentence only for the measures above. It has other lines for those below.
     is_escalation = bool(measures)
     if has_moved:
         measures.append(("on other nodes", "a node is excluded"))

@@ -29,12 +29,16 @@ def mirrored_step(run: Run) -> int | None:
 
 
 def replaceable_node(run: Run, slots: Iterable[Slot], heartbeat_timeout_s: float, now: float) -> Slot | None:
-    """Return the node to evict now, if any. It must be the only silent one, so that its mirror survives."""
+    """Return the node to evict now, if any. It must be the only silent one, so that its mirror survives.
+
+    ``slots`` are the lighthouse's heartbeat records, one per node.
+    """
     by_name = {slot.member.replica_id: slot for slot in slots}
     reachable = {
         name
         for name, slot in by_name.items()
         if now - slot.heartbeat_at <= heartbeat_timeout_s
+        # If this node has only just recovered, the silent one may have suffered the same outage.
         and now - slot.responsive_since >= SILENT_S
         and not (slot.suspect or slot.stopped)
     }
@@ -63,6 +67,7 @@ def _is_replaceable(run: Run, name: str, reachable: Collection[str]) -> bool:
     """Return whether the job's state survives without a node, and spares can fill all vacant places."""
     assert run.round is not None
     offers = {node.name: node.offer for node in run.round.nodes}
+    # A keep-alive timeout that the user has set is never shortened.
     if run.finished or not all(offer.has_default_keep_alive for offer in offers.values()):
         return False
     present = {node_name: node for node_name, node in run.nodes.items() if node_name in reachable}
@@ -71,4 +76,6 @@ def _is_replaceable(run: Run, name: str, reachable: Collection[str]) -> bool:
     is_mirrored = bool(others) and vacancies == 1 and all(other.mirrored_step is not None for other in others)
     spares = [node.offer for node_name, node in present.items() if node_name not in offers and node.offer]
     fitting = sum(spare.local_world_size == offers[name].local_world_size for spare in spares)
+    # ``is_mirror_saved`` means that a checkpoint is as recent as the mirrors, which covers several lost
+    # nodes.
     return fitting >= vacancies and (is_mirrored or any(other.is_mirror_saved for other in others))

@@ -6,6 +6,11 @@ the workers on a fixed set of nodes.
 
 The handlers record incoming messages. The lighthouse then calls ``decide`` once for each run that has
 changed.
+
+Each agent repeats its whole state in a report (see ``client.rendezvous.session``), whose ``serial`` changes
+with that state. An ``offer`` in it requests a place in the next round. A ``claim`` is the node's copy of its
+round, which it sends only to a lighthouse that has restarted. A run is *settling* while nodes may still
+reconnect after such a restart.
 """
 
 from __future__ import annotations
@@ -88,6 +93,8 @@ class RendezvousRequests:
             self._outbox.send(peer, INITIAL_STATUS._replace(epoch=self._ids.epoch))
             return
         if report.claim is not None:
+            # There are two timers. The run's is the general time to reconnect. The job's gives the round's
+            # missing nodes their keep-alive timeout, and stops early if none is missing.
             run.round_reported_at = now
             self._timers.start(Timer.NODES_RECONNECT, run, now, reconnect_timeout_s(self._settings))
             keep_alive_s = max((node.offer.keep_alive_s for node in report.claim.nodes), default=0.0)
@@ -102,6 +109,7 @@ class RendezvousRequests:
         assigned = run.round_for_report(name, report.serial)
         if assigned is not None and report.offer is not None:  # resend a lost RoundFormed
             self._outbox.send(peer, RoundFormed(self._ids.epoch, assigned))
+        # ``decide`` answers a new report, so that the answer includes its consequences.
         if is_new:
             run.unanswered[name] = max(report.serial, run.unanswered.get(name, 0))
             self._members.mark_changed(job_id)
@@ -132,6 +140,8 @@ class RendezvousRequests:
             if run.notes.is_note_request(request):
                 self._outbox.send(peer, run.notes.exchange(slot.member.replica_id, request))
                 return
+            # The store of a running round is closed only if a restart has lost its contents, which this node
+            # needs.
             if run.store.is_over and not run.cancel_reason and run.end is RunEnd.OPEN:
                 run.cancel_round("the lighthouse restarted during the rendezvous")
                 self._members.mark_changed(run.job_id)
@@ -211,6 +221,8 @@ class RendezvousRequests:
             if launch and replica and launch.current_record().awaits_exit_of(replica.group):
                 return True
         if holder is not None:
+            # Its state is about to be lost, so it must no longer count as a copy when another replica goes
+            # silent.
             holder.is_restarting = True
         return False
 

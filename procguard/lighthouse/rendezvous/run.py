@@ -262,6 +262,7 @@ class Run:
     @property
     def _can_exclude(self) -> bool:
         """Whether all nodes of the round can hand over their ranks."""
+        # Only launchers that support a handover send their host name.
         return self.round is None or all(node.offer.host for node in self.round.nodes)
 
     @property
@@ -320,11 +321,14 @@ class Run:
             self.finish(RunEnd.SUCCEEDED, "the workers of all nodes have finished")
         for node in self.round.nodes:
             if node.name not in survivors and node.name not in self.finished:
+                # A lost node explains the workers' failure, which then does not count toward the restart
+                # limit.
                 self._cancel_without(node.name, ended.get(node.name))
                 self.failure = ""
         if (
             self.exceeds_restart_limit
             and self.is_failure_confirmed
+            # A disconnected node may still turn out to be lost, and so to have caused the failure.
             and not any(live[name].suspect for name in survivors)
         ):
             assert self.limits is not None
@@ -349,6 +353,7 @@ class Run:
         has_left = cause and cause.kind is CauseKind.LEFT and cause.leave_reason is not LeaveReason.FAILED
         kind = CancelKind.NODE_LEFT if has_left else CancelKind.NODE_LOST
         self.cancel_round(f"{name} was lost: {why}", kind, name)
+        # Record the absence separately, unless the cancellation's cause already states it.
         if name != self._cancel_cause.node or self._cancel_cause.kind.is_worker_failure:
             self._absences.setdefault(name, Absence(name, bool(has_left)))
 
@@ -390,6 +395,7 @@ class Run:
         self, chosen: policy.NextAttempt, requesting: Mapping[str, NodeOffer], epoch: int
     ) -> RoundAssignment:
         names, history = chosen.placement
+        # Only launchers that report their attempts act on a decision. torchrun's agents do not.
         follows_policy = any(self.nodes[name].attempt for name in names)
         nodes = tuple(
             RoundNode(name, self.nodes[name].incarnation, self.nodes[name].serial, requesting[name])
@@ -439,6 +445,7 @@ class Run:
         awaited = [name for name in leaving if not self.nodes[name].has_handed_over]
         names = set(chosen.placement.nodes)
         wanted = [candidate for candidate in ready if candidate.name in names]
+        # The *last call* is the wait for additional nodes, which is pointless once the nodes are chosen.
         without_last_call = limits._replace(last_call_s=0.0)
         if waiting := reason_to_wait(wanted, awaited, without_last_call, wait_expired=wait_expired):
             return waiting
@@ -467,6 +474,8 @@ class Run:
             reports={name: report for name in members if (report := self.nodes[name].attempt)},
             restart_count=self.restart_count,
             has_failed=bool(self.failure),
+            # A launcher requests a cold retry if workers forked from its standby fail before their first
+            # step.
             has_failed_warm=self._purpose == COLD_RETRY,
             origin=self._origin,
             node_history=self._history,
