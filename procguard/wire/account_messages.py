@@ -5,6 +5,8 @@ Fields that end in ``at`` are Unix times on the clock of the launcher that has s
 A *launcher* is the ``procguard-run`` process of one node. Each repeats an ``AccountReport`` to the lighthouse
 (the coordination server), which answers with an ``AccountReceipt``. The lighthouse makes one launcher the
 *reporter*, so that the job has one account and each alert is posted once.
+
+``report.live.publisher`` and ``lighthouse.incidents.accounts`` are the two sides.
 """
 
 from __future__ import annotations
@@ -119,8 +121,11 @@ class Standing(IntEnum):
     """How much of the account a launcher has. The one with the most is the job's *reporter*."""
 
     WAITING = 0
+    """The launcher has recorded nothing of the job yet."""
     MEMBER = 1
+    """The launcher has recorded events of the job."""
     WRITER = 2
+    """The launcher stores the job's report."""
 
 
 @optional_fields()

@@ -132,6 +132,8 @@ class Codec(Generic[M]):
                 if _LENGTH_MISMATCH not in str(error):
                     raise
                 fields = fields_of(_strip_unknown_fields(frame, kind))
+            # The first two items are the version and the kind. The rest is validated, so skip the
+            # constructor.
             return tuple.__new__(kind, fields[2:])
         except Exception as error:  # noqa: BLE001 - malformed input must never crash the receiver
             raise ProtocolError(_describe_error(str(error), kind)) from None
@@ -279,6 +281,7 @@ def _describe_error(problem: str, kind: Any) -> str:
     return f"{kind.__name__}{field}: {what}"
 
 
+# The lighthouse's protocol. A peer is assumed to have the oldest level until it announces another.
 WIRE: Codec[Message] = Codec(PROTOCOL_VERSION, KINDS, peer_level=0)
 encode = WIRE.encode
 decode = WIRE.decode

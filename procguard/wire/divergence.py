@@ -33,6 +33,7 @@ WEIGHTED_MARKER = b"\n\x07"
 _WEIGHTED_SUM = re.compile(WEIGHTED_MARKER + rb"([0-9a-f]{16})?")
 _DIVERGED_LINE = b"diverged"
 _CHECKSUM_LINE = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)(?: after ([0-9]{1,19}))?")
+"""``heals`` ("tell" if False), the plain checksum of each rank, and ``healed_at`` in a verification."""
 
 
 class StateChecksum(NamedTuple):
@@ -117,6 +118,8 @@ def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
                 reported.append((participant, checksum))
     if len(reported) < 2:
         return None
+    # ``committed_in`` is the quorum that committed the step. States from different quorums may rightly
+    # differ.
     step, committed_in = max((participant.step, participant.committed_in) for participant in participants)
     compared = {
         participant.replica_id: state

@@ -3,6 +3,10 @@
 A *launcher* is the ``procguard-run`` process of one node, and a *launch* is one start of the job, including
 all restarts. The lighthouse (the quorum server) keeps the feed, and launchers poll it. They also add events
 of their own, called *notes*. One launcher, the *writer*, stores the report.
+
+``report.recorder`` sends the requests, and ``lighthouse.incidents.feed`` answers them. The same two messages
+also carry the job's summary for dashboards and alerts (see ``account_messages``), in which case only
+``job_id``, ``token``, ``account`` and ``receipt`` are used.
 """
 
 from __future__ import annotations
@@ -22,9 +26,9 @@ CAUSE_MAX = 500
 
 class EventKind(IntEnum):
     COMMIT = 0
-    """The job reached ``step``. ``seconds`` is the feed's total of declared pauses."""
+    """The job reached ``step``. ``seconds`` is the total time so far in ``pause_progress()`` blocks."""
     JOIN = 1
-    """The replica is in the quorum that follows. ``text`` is its incarnation, and ``detail`` its source."""
+    """The replica joins the next quorum. ``text`` is its incarnation, ``detail`` the peer it heals from."""
     QUORUM = 2
     """A quorum starts at ``step``, after a change of members or a failed step."""
     FAILURE = 3
@@ -32,9 +36,11 @@ class EventKind(IntEnum):
     DEPARTURE = 4
     """The replica left gracefully before the end of training."""
     FINISH = 5
+    """The replica left because training is complete. ``text`` describes how it left."""
     EXCLUSION = 6
     """A quorum formed without this live replica."""
     STALL = 7
+    """No step has committed for ``seconds``. ``text`` is the reason, and ``detail`` the source line."""
     NOTE = 8
     """A launcher's diagnosis of the replica's failure, with the fields of ``FAILURE``."""
     FAILED_START = 9
@@ -64,7 +70,7 @@ class EventCause(IntEnum):
     UNSEEN = 4
     """No lighthouse saw the failure. A launcher has inferred it from the members that remain."""
     STORAGE = 5
-    """In a ``NOTE``: the lease could not be written for ``seconds``, so no lighthouse could serve the job."""
+    """In a ``NOTE``: storage failed for ``seconds``, so no node could take the lease to host a lighthouse."""
 
 
 @optional_fields("cause", "min_replicas")
@@ -85,7 +91,7 @@ class FeedEvent(NamedTuple):
     culprits: tuple[Text, ...] = ()
     """The hosts that a ``NOTE`` blames, if it has evidence from all ranks."""
     cause: EventCause | None = None
-    """Set for a lighthouse's ``FAILURE``, except from release f66c57f3."""
+    """Set for a lighthouse's ``FAILURE``. For an earlier release, ``legacy`` derives it from ``text``."""
     min_replicas: UInt63 = 0
     """The number of replicas that the job needs for a step."""
 
@@ -104,7 +110,9 @@ class FeedRequest(NamedTuple):
     uptime_s: Seconds
     """How long the launcher has run. A feed that has been idle for longer belongs to an earlier launch."""
     can_write: bool
+    """Whether the launcher has a directory for the report, without which it cannot be the writer."""
     is_writer: bool
+    """True on one node, which is the writer. Another node gets the role only while that one is silent."""
     notes: Annotated[tuple[tuple[Name, FeedEvent], ...], Meta(max_length=NOTES_MAX)]
     """Notes with unique IDs, which the launcher repeats until they are acknowledged."""
     lighthouse_host: Text = ""

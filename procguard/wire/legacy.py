@@ -5,6 +5,8 @@ later ones, but silently drops messages that have extra fields. It can be recogn
 fields in its own messages.
 
 A lighthouse of release f66c57f3 describes causes only in words. This module alone interprets them.
+
+Both releases are named by their Git commits.
 """
 
 from __future__ import annotations

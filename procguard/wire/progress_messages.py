@@ -59,10 +59,13 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def state(self) -> Signal | None:
         """The rank's activity as an input for the progress ``Watchdog``, or None if it is not reported."""
+        # These reports do not come from the trainer's ``Reporter``, so they do not know whether it waits.
         if self.collectives is not None or self.is_left_behind:
             return None
         if self.paused or self.waiting:
             return Signal.PAUSE if self.paused else Signal.WAIT
+        # Without a Manager, a rank reports no waits. ``LEAVE`` omits it from the check of whether all ranks
+        # wait.
         return Signal.LEAVE if self.restart_timeout_s is None else Signal.RESUME
 
 

@@ -8,6 +8,9 @@ fails or leaves. The ``epoch`` increases with every start of the lighthouse.
 
 An agent repeats a ``NodeReport``. It receives a ``RunStatus`` in reply, and ``RoundFormed`` when it has a
 place in a round.
+
+``client.rendezvous.session`` and ``lighthouse.rendezvous`` are the two sides. ``optional_fields`` lists the
+fields that earlier releases do not send. Releases are named by their Git commits.
 """
 
 from __future__ import annotations
@@ -100,6 +103,8 @@ class RoundId(NamedTuple):
     number: UInt63
 
 
+# A cold retry starts new interpreters, after workers forked from the standby have failed before their first
+# step.
 COLD_RETRY = "cold retry"
 DRAIN = "drain"
 """The *purposes* of a restart that is not a failure. As strings, any release can decode them."""

@@ -132,6 +132,7 @@ class Phase(IntEnum):
     """The script has suspended the progress timeout, for example with ``pause_progress()``."""
 
 
+# How each phase affects the hang watchdog (``system.progress``). Unlisted phases suspend it.
 PHASE_SIGNALS = dict.fromkeys(Phase, Signal.PAUSE) | {
     Phase.COMPUTE: Signal.RESUME,
     Phase.QUORUM: Signal.WAIT,

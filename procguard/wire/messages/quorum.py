@@ -42,7 +42,9 @@ class Rank(NamedTuple):
     """The connection details of one rank of a replica group, as listed in a quorum."""
 
     handle: Text
+    """The address at which peers connect to the rank's process group."""
     checkpoint_metadata: Text
+    """The address from which a healing peer fetches the rank's state."""
 
 
 class Failure(IntEnum):
@@ -106,7 +108,9 @@ class Participant(NamedTuple):
     address: Text
     """The replica's host. A torchft ``LighthouseClient`` sends a manager address instead."""
     shrink_only: bool
+    """Whether the member requests that the quorum admit no new replicas."""
     commit_failures: UInt63
+    """The member's consecutive failed steps. See ``BROKEN_QUORUM_MULTIPLIER``."""
     data: Opaque
     """An opaque payload for the other members, such as a description of the replica's model and dataset."""
     ranks: tuple[Rank, ...]
@@ -124,6 +128,7 @@ class Participant(NamedTuple):
 
     def stop_deadline(self, now: float) -> float:
         """Return the time at which a stopping replica gives up on this quorum request."""
+        # The time already spent waiting for peers in the failed step counts toward the deadline.
         return now + max(0.0, STOP_DEADLINE_S - (self.report.waited_s if self.report else 0.0))
 
 
