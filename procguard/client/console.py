@@ -26,4 +26,8 @@ def internal_id(text: str, otherwise: str = "") -> str:
 
 
 def _is_quiet(variable: Variable) -> bool:
+    """Return whether the launcher has set ``variable``, and debug output is off.
+
+    It always sets ``LAUNCH_DIRECTORY``, and sets ``NARRATED`` if it prints failures and recoveries itself.
+    """
     return bool(variable.read(os.environ)) and os.environ.get("LOGLEVEL", "").upper() != "DEBUG"

@@ -59,6 +59,7 @@ def read_departure(path: Path) -> Departure | None:
         departure = msgspec.json.decode(path.read_bytes(), type=resolved(Departure))
         for is_main, suffix in _ROLE_SUFFIXES.items():
             with suppress(OSError):
+                # A copy with other contents belongs to another departure, such as that of an earlier attempt.
                 if path.with_suffix(suffix).read_bytes() == _encode(departure):
                     return departure._replace(is_main=is_main)
         return departure
@@ -129,6 +130,7 @@ class DepartureFile:
     def record_peer_finished(self, step: int) -> None:
         """Tell the launcher that a peer has finished the job. Older lighthouses do not report this event."""
         if self._path is not None:
+            # Clearing the path afterward keeps this trainer's own departure from overwriting the record.
             self._write(self._path, _encode(Departure("peer", LeaveReason.FINISHED, step, exit_code=0)))
             self._path = None
 

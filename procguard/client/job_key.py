@@ -103,6 +103,7 @@ def find_job_key(
     address: Address, where: str, directory: str, settings: TrainerSettings, timeout_s: float
 ) -> MemberKeys | None:
     """For a trainer that was started by hand, return the key in ``directory`` if the lighthouse needs it."""
+    # The launcher hosts this lighthouse, and would have passed the key if there were one.
     if _is_launcher_lighthouse(address, settings) and settings.lighthouse_file:
         return None
     deadline = time.monotonic() + timeout_s

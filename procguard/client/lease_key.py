@@ -53,6 +53,7 @@ class LeaseKey:
     def public_for(self, record: LeaseRecord, name: str) -> str:
         """Return the public key for a record that this launcher will write. A new key gets ``name``."""
         last = self._last
+        # A record that continues the same job keeps its key. Only a new job gets a new key.
         if self.is_final or (last is not None and (last.job, last.key) == (record.job, self.public)):
             return self.public
         return self._proposed.setdefault(record.job, new_job_key(name)).public
@@ -88,6 +89,8 @@ class LeaseKey:
                 keys = read_job_key(directory)
             except PermissionError:
                 last = self._last
+                # Only two different records with this key, and no outcome, prove that the job is still
+                # running.
                 if last is None or last.key != record.key or last.number == record.number or record.outcome:
                     return None  # the job may have ended, in which case this launcher starts its own
                 raise OSError(errno.EACCES, f"{JOB_KEY_FILE} is not readable. {PERMISSION_HINT}") from None

@@ -97,6 +97,8 @@ class ManagerOptions(MemberOptions):
             "on_nonfinite", parse_on_nonfinite, "ignore" if on_nonfinite is None else on_nonfinite
         )
         timeout = require_positive_timedelta("timeout", settings.timeout or timeout)
+        # With "auto", the lighthouse derives the limit from step times, and the collective timeout is its
+        # fallback.
         progress_limit = timeout if progress == "auto" else progress
         return cls(
             lighthouse=lighthouse,

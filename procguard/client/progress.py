@@ -164,6 +164,7 @@ class Reporter:
         if self.channel.has_agent:
             atexit.register(self.send_unsent_step)
             with suppress(OSError, ValueError):  # stderr is closed
+                # The agent sends this signal to get the stacks of a hung worker.
                 faulthandler.register(STACK_SIGNAL, file=sys.__stderr__ or 2, all_threads=True, chain=False)
 
     def report(
@@ -210,6 +211,7 @@ class Reporter:
     def send(self, interval_s: float = 0.0, **fields: Any) -> bool:
         """Send ``fields`` and the current state. Skips a repeat within ``interval_s``, and returns False."""
         now = time.monotonic()
+        # Each set of field names has its own rate limit, so that other reports cannot suppress a step.
         kind = tuple(fields)
         state = None
         if now - self._sent_at.get(kind, -inf) < interval_s:
@@ -225,6 +227,8 @@ class Reporter:
             waiting = int(state is Signal.WAIT)
             fields["is_healing"] = any(manager.phase is Phase.HEAL for manager in self._managers())
             fields["hang_timeout_s"] = max(self.hang_timeouts_s.copy().values(), default=0.0)
+            # The agent limits the time for a resume. That limit must not apply if another pause is active
+            # too.
             fields["is_resuming"] = self.is_resuming and len(self._pauses) == 1
             report = Report(
                 os.getpid(), paused=paused, waiting=waiting, restart_timeout_s=restart_timeout_s, **fields

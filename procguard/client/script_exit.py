@@ -44,6 +44,8 @@ class _ExitCode:
 
     def _read(self, error: SystemExit) -> Any:
         status = self._original.__get__(error)
+        # Without a calling frame, the reader is the exiting interpreter, and not code that caught the
+        # exception.
         if sys._getframe().f_back is None:
             self.ending = Ending.SUCCESS if is_success(status) else Ending.FAILURE
         return status
@@ -87,6 +89,8 @@ class ScriptExit:
             return self._code.ending
         if self._has_returned:
             return Ending.SUCCESS
+        # The wrappers of ``sys.exit`` and its aliases record whether their last status meant success, or
+        # None.
         requests = {function.requested_success for function in self._exit_functions}
         if False in requests:
             return Ending.FAILURE
@@ -117,6 +121,7 @@ def replace_exit_status(status: int) -> None:
     Unlike ``os._exit``, this takes effect only after Python has run the other handlers and closed its files.
     """
     libc = ctypes.CDLL(None)
+    # Register ``_exit(status)`` as a C exit handler, which runs after the interpreter has shut down.
     libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(status), None)
 
 

@@ -51,6 +51,7 @@ class StopSignals:
             raise UsageError(f"stop_signals is {names!r}; pass a list, such as [{names!r}]")
         self._numbers = {signal_number(name, "stop_signals") for name in names}
         self._named = frozenset(self._numbers)
+        """The signals that the caller has listed. ``install`` may add others to ``_numbers``."""
         self._received: set[int] = set()
         self.script_handlers: dict[int, Any] = {}
         self._stop: Callable[[str], object] = lambda name: None
@@ -113,6 +114,7 @@ class StopSignals:
 _installed: list[StopSignals] = []
 _previous_handlers: dict[int, Any] = {}
 _relays: list[SignalRelay] = []
+"""At most one relay, which receives signals on a background thread through ``signal.set_wakeup_fd``."""
 _handled: set[int] = set()
 """Signals that the main thread has already handled. The background thread skips them."""
 
@@ -130,6 +132,7 @@ def _is_unclaimed(number: int) -> bool:
 def _handle_on_main_thread(number: int, frame: FrameType | None) -> None:
     _handled.add(number)
     _notify(number, tuple(_installed))
+    # No Manager needs this signal any longer, so pass it to the handler that was there before.
     if _restore(number):
         signal.raise_signal(number)
 

@@ -58,6 +58,7 @@ class WriterElection:
 
         Call this before leaving the job, because a replica that has left receives no failure notifications.
         """
+        # A scheduler may kill the job soon after its stop signal, so wait only briefly.
         if self._manager.should_stop():
             timeout = min(timeout, timedelta(seconds=STOP_DEADLINE_S))
         deadline = time.monotonic() + timeout.total_seconds()

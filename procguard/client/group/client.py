@@ -14,6 +14,8 @@ missing ranks has two possible limits:
 - If no replica is ahead, a restart could lose training progress, so the call waits for its full timeout.
 
 A *round* is one attempt at a training step. An *incarnation* is an ID that changes with each rejoin.
+
+``core`` is the server's side.
 """
 
 from __future__ import annotations
@@ -201,6 +203,7 @@ class GroupClient:
             def request() -> RankRequest:
                 ttl_s = max(0.0, timeout_s - stopwatch.elapsed_s())
                 current = participant._replace(incarnation=self._member.incarnation)
+                # After a rejoin, the last quorum lists an incarnation that has ended, and cannot be reused.
                 cached = reusable_id if current.incarnation == participant.incarnation else None
                 return RankRequest(
                     self._group_rank, ttl_s, epoch, current, self._last_decision, cached, self._reused_round
@@ -209,6 +212,8 @@ class GroupClient:
             def remaining_s() -> float:
                 if self._rank_left_error is not None:
                     raise self._rank_left_error
+                # ``ranks`` lists the missing ranks. If there are none, all have rejoined and only the quorum
+                # is pending.
                 if self._waiting is None or self._waiting.ranks:
                     self._check_rejoin(stopwatch)
                 return timeout_s - stopwatch.elapsed_s()
@@ -363,6 +368,7 @@ class GroupClient:
                 limit_s = LOOKUP_TIMEOUT_S if self._transport is None else CONNECTED_LOOKUP_TIMEOUT_S
                 self._lookup_and_connect(min(limit_s, deadline - now))
                 unanswered = 0
+            # The lookup rejoins the job, and refreshes ``peer_step``.
             elif self._eviction is not None and now >= retry.due_at:
                 self._lookup_and_connect(min(CONNECTED_LOOKUP_TIMEOUT_S, deadline - now), reconnect=False)
             if self._transport is None:

@@ -122,6 +122,8 @@ class GroupCore:
         if message.group_rank < self._size:
             if isinstance(message, Vote):
                 if message.incarnation >= self._first_incarnation:
+                    # Recover a previous server's decision. The log ignores a round that is not newer,
+                    # including 0.
                     self._decisions.record(GroupReusesQuorum(message.reused_round))
                     self._vote(peer, message)
             elif (
@@ -224,6 +226,7 @@ class GroupCore:
             if now >= self._withdraw_at:
                 ttl_s = 0.0
                 merged = merged._replace(stops=stops, stop_reason=reason)
+            # After an eviction, hold the request until all ranks have rejoined.
             if all(rank.incarnation == self._incarnation for rank in ranks):
                 self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), merged)))
         elif self._last_reply is None:
@@ -239,6 +242,7 @@ class GroupCore:
         answered = {
             rank: entry for rank, entry in self._pending.items() if entry.request.participant.round in rounds
         }
+        # A lower epoch than a rank has seen marks a late reply from an earlier lighthouse.
         if not answered or formed.epoch < max(entry.request.epoch for entry in answered.values()):
             return
         self._answer(GroupFormed(formed.epoch, self._round_of(answered), formed.quorum), answered)
@@ -249,6 +253,7 @@ class GroupCore:
     def _answer(self, formed: _QuorumReply, answered: dict[int, _PendingRequest]) -> None:
         round_number = formed.round
         self._last_reply = formed
+        # A quorum needs no log entry, because the lighthouse can resend it.
         if not isinstance(formed, GroupFormed):
             self._decisions.record(formed)
         self._effects.append(Answer(tuple([entry.peer for entry in answered.values()]), formed))
@@ -357,6 +362,7 @@ def _merge_reports(ranks: list[StepReport | None]) -> StepReport | None:
     reports = [report for report in ranks if report is not None]
     if len(reports) < len(ranks):
         return None
+    # A greater ``Failure`` is more specific, so this picks the rank that is closest to the cause.
     return max(reports, key=lambda report: report.failure)._replace(
         accepts_probes=all(report.accepts_probes for report in reports),
         compute_s=max(report.compute_s for report in reports),

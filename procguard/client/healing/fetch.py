@@ -5,6 +5,8 @@ abort the fetch at any time. Aborting uses ``socket.shutdown`` because ``socket.
 blocked connect or receive. DNS lookups cannot be interrupted, but sources normally advertise IP addresses.
 
 A failed fetch is not retried here. The Manager decides whether to retry, and from which source.
+
+``server`` is the source's side, and describes the request. ``metadata`` is the source's URL.
 """
 
 from __future__ import annotations
@@ -164,6 +166,7 @@ class CheckpointFetch:
                     self._on_progress()
 
             began = time.monotonic()
+            # The URL may ask the source to leave out arrays that this rank gets elsewhere.
             omitted = parse_omit_query(self._path.partition("?")[2])
             with closing(PagePrefault()) as prepare:
                 state = decode(

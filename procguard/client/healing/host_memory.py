@@ -60,6 +60,7 @@ class HostMemory:
             ranks = LOCAL_WORLD_SIZE.read(os.environ)
             ranks = ranks if isinstance(ranks, int) else 1
             wanted = max(length, GRANT_BYTES)
+            # All ranks of the node heal together, so assume that each needs as much.
             if ranks * wanted > spare_bytes(ranks):
                 return False
             self._granted_bytes = wanted
@@ -73,7 +74,7 @@ class HostMemory:
         if self._file is None or self._file.free_bytes < empty.nbytes:
             self._file = _SpillFile(max(FILE_BYTES, empty.nbytes))
         content, target = self._file.take(empty.nbytes)
-        if hasattr(empty, "strides"):
+        if hasattr(empty, "strides"):  # a NumPy array
             return sys.modules["numpy"].ndarray(empty.shape, empty.dtype, content, 0, empty.strides), target
         return sys.modules["torch"].frombuffer(content, dtype=empty.dtype).view(empty.shape), target
 

@@ -54,10 +54,12 @@ def find_held(own: Encoded | None, request: Callable[[str], Any], time_limit_s: 
     with ThreadPoolExecutor(1, "procguard-compare") as requester, own.use_cuda_stream():
         answer = requester.submit(request, MANIFEST_QUERY)
         arrays = {name: array for (name, _), (array, _) in zip(manifest_of(own), own.buffers(), strict=True)}
+        # An array's *name* is its fast checksum. Small arrays have none, and are always downloaded.
         arrays.pop("", None)
         for batch in _batches(validate_manifest(answer.result() or []), arrays):
             if time.monotonic() > deadline:
                 break
+            # The request runs in the background, so that both sides hash at the same time.
             answer = requester.submit(request, format_query(DIGESTS_QUERY, batch))
             copies = {index: _host_copy(arrays[name], memory) for index, name in batch.items()}
             own_digests = {index: _digest(copy) for index, copy in copies.items()}
@@ -126,7 +128,7 @@ def _batches(manifest: Manifest, names: Container[str]) -> Iterator[dict[int, st
 
 
 def _host_copy(array: Any, memory: HostMemory) -> Any:
-    if hasattr(array, "strides"):
+    if hasattr(array, "strides"):  # a NumPy array
         copy, target = memory.place(sys.modules["numpy"].empty_like(array, order="A"))
     else:
         copy, target = memory.place(sys.modules["torch"].empty(array.shape, dtype=array.dtype, device="cpu"))

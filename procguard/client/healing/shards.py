@@ -43,6 +43,7 @@ def is_packed(value: Any) -> bool:
 
 
 def needs_unpacking(value: Any) -> bool:
+    """Return whether a value is a packed DTensor, or optimizer state whose GPU tensors can be reused."""
     return is_packed(value) or (_is_optimizer_state(value) and _uses_cuda())
 
 
@@ -97,11 +98,13 @@ class Unpacker:
         example = self._dtensor_by_mesh.get(value["mesh"])
         if example is None:
             raise _mismatch(path, theirs, "in a state dict without such a mesh")
+        # Placements arrive as their ``repr``, so look them up among the usual ones and this rank's own.
         common = [api.Replicate(), api.Partial(), api.Partial("avg")]
         common += [api.Shard(dim) for dim in range(len(value["shape"]))]
         known = {repr(placement): placement for placement in common} | self._placements
         if not known.keys() >= set(value["placements"]):
             raise _mismatch(path, theirs, "in a state dict without such placements")
+        # Build only the layout here, because ``from_local`` would move a shard that is offloaded to the CPU.
         layout = api.DTensor.from_local(
             value["local"].to("meta"),
             example.device_mesh,

@@ -6,6 +6,9 @@ ranks, even in an unsharded model.
 
 The manifests' fast checksums only select the candidates, so that shards are not hashed. Ordinary arrays, such
 as block masks, have equal fast checksums, so the SHA-256 digests that the source's ranks compute decide.
+
+In ``HTTPTransport.recv_missing``, each rank calls ``assign_downloads`` twice: with the plain manifests to
+find the candidates, and with the ``confirmed`` ones. All ranks get the same result.
 """
 
 from __future__ import annotations

@@ -74,6 +74,7 @@ def _hash(header: bytes, content: bytes) -> bytes:
 
 
 def _total(hashes: Iterable[bytes]) -> int:
+    """Add up the hashes, which makes the result independent of their order."""
     return sum(int.from_bytes(digest, "big") for digest in hashes) & SUM_MAX
 
 
@@ -89,6 +90,7 @@ def _leaf_sums(
         if memory is None:
             yield header, b"", 0
         elif getattr(getattr(value, "device", None), "type", "cpu") != "cpu":
+            # Sum these together at the end, so that all results reach the host in one copy.
             on_device.append((header, value))
         elif type(value) is bytes:
             yield header, value, 0

@@ -249,6 +249,7 @@ class HTTPTransport:
             if len(neighbors) == 1:
                 return _completed(download(held), held)
             whole = validate_manifest(get(f"{metadata}?{MANIFEST_QUERY}"))
+            # An array with an empty name is never shared, and keeps its place, so the indices stay valid.
             manifest = [("" if index in held else name, size) for index, (name, size) in enumerate(whole)]
             offer(manifest)
             candidates = [validate_manifest(get(f"{neighbor}?{MANIFEST_QUERY}")) for neighbor in neighbors]
@@ -267,6 +268,7 @@ class HTTPTransport:
             arrays = zip(names, encode(state).buffers(), strict=False)
             offer(manifest, digests, {name: array for name, (array, _) in arrays if fetcher.get(name) == own})
             shared: dict[str, Any] = {}
+            # Each rank begins with another neighbor, which spreads the load.
             for other in (*neighbors[own + 1 :], *neighbors[:own]):
                 shared |= get(other)
             self.await_transfers(len(neighbors) - 1, timeout)
@@ -347,8 +349,10 @@ def healing_address(default: str) -> str:
                 f"of {', '.join(interfaces)}"
             )
         return address
+    # ``select_address`` uses NCCL's syntax, in which "=" requires exact names, as Gloo does.
     for variable, syntax in (("NCCL_SOCKET_IFNAME", ""), ("GLOO_SOCKET_IFNAME", "=")):
         names = os.environ.get(variable, "").strip()
+        # ``bind_address`` is empty unless its argument is a loopback address.
         if names and not bind_address(default):
             interfaces = local_interfaces()
             address = select_address(syntax + names, interfaces, default)

@@ -67,12 +67,13 @@ def _drop_reachable(selector: selectors.BaseSelector, targets: dict[str, Any]) -
     is_last = False
     while targets and not is_last:
         remaining_s = deadline - time.monotonic()
+        # Poll once more after the deadline, in case this process was paused while a connection completed.
         is_last = remaining_s <= 0
         for key, _ in selector.select(max(0.0, remaining_s)):
             address, sock = key.data
             selector.unregister(sock)
             with sock, suppress(OSError):
-                sock.getpeername()
+                sock.getpeername()  # raises unless the connection has succeeded
                 targets.pop(address, None)
 
 
@@ -110,6 +111,7 @@ class Diagnostics:
         """Cached probe results by request number, for retried requests. Empty while the probe is running."""
 
     def receive(self, request: Diagnose, training_thread: int | None = None) -> None:
+        # A request without addresses asks for the stack trace.
         if not request.addresses:
             self._run(
                 lambda: self._send(Diagnosis(self._token, request.number, (), stack_of(training_thread)))

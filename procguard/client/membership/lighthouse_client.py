@@ -233,6 +233,8 @@ class LighthouseClient:
 
         def eviction() -> IncarnationEnded | None:
             end = get_eviction()
+            # After a *suspicion*, such as a timeout, all ranks may be alive. After an exit, the group cannot
+            # rejoin.
             return end if end is not None and end.cause.is_suspicion else None
 
         with self._lock:
@@ -304,6 +306,7 @@ class LighthouseClient:
             wait_s = min(requests.next_deadline(), deadline, log_at) - now
             if self._transport.wait(max(0.0, wait_s), (self._wakeup.fileno(),)):
                 self._wakeup.clear()
+            # Time for which this process was suspended, as by SIGSTOP, does not count toward the timeout.
             if suspended_s := suspensions.tick(self._clock()):
                 deadline += suspended_s
                 requests.extend_deadline(suspended_s)
@@ -318,6 +321,8 @@ class LighthouseClient:
     def _withdraw_request(self, scope: StopScope, now: float) -> None:
         """Withdraw the quorum request in order to stop. Raises unless its quorum has already formed."""
         requests = self._requests
+        # ``all_wait`` means that every live replica is waiting too, so none is training. They can then agree
+        # on which one saves the final checkpoint (``StepMachine.adopt_placeholder``).
         all_wait = requests.quorum_may_never_form and not requests.is_silent
         is_answered = self._run_request(requests.withdraw(scope, now), WITHDRAWAL_TIMEOUT_S)
         if requests.quorum is None:

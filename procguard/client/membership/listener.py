@@ -77,6 +77,7 @@ def main(host: str, port: int, topic: bytes) -> None:
     for number in JOB_WIDE_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     request_short_time_slice()
+    # ``memfd`` is the page that holds the trainer's status, and ``pidfd`` refers to the trainer's process.
     link_fd, memfd, pidfd, keys_fd = inherited_fds()
     link = ListenerLink(socket.socket(fileno=link_fd))
     logging.getLogger("procguard").addHandler(LinkLog(link))
@@ -87,9 +88,11 @@ def main(host: str, port: int, topic: bytes) -> None:
         status = watch.status
     keys = None if keys_fd == NO_FD else inherited_keys(keys_fd)
     transport = ZmqMemberTransport(host, port, keys)
+    # On rank 0 of a replica with several ranks, the listener also merges their quorum requests and votes.
     group_service = GroupService(
         partial(ZmqRankServer, keys=keys), status.group_decisions if status else None
     )
+    # Keep the listener in memory, so that page faults do not delay its heartbeats.
     lock_mapped_pages()
     try:
         session = Session(threaded=False, topic=topic)
@@ -105,6 +108,7 @@ def run() -> None:
     gc.freeze()  # a GC pass over the imported modules could delay a failure notification by 2 ms
     host, port, family, topic = sys.argv[2:]
     if family:
+        # Begin with the IP version over which the trainer has reached the lighthouse.
         answered_over_ipv6[host, int(port)] = family == "6"
     main(host, int(port), bytes.fromhex(topic))
     os._exit(0)  # no cleanup remains, and interpreter shutdown takes 5 ms

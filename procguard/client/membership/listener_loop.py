@@ -156,6 +156,8 @@ class ListenerLoop:
             return
         self._poll_trainer(now)
         if self._watch is not None:
+            # A closed link does not prove an exit. If none follows, quit without reporting a live trainer as
+            # failed.
             self._quit_at = now + EXIT_CONFIRMATION_TIMEOUT_S
 
     def _receive(self, frame: bytes, now: float) -> None:

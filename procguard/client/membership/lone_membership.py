@@ -43,6 +43,8 @@ def is_alone(settings: TrainerSettings, lighthouse_addr: str | None, min_replica
 
 def has_rendezvous_lighthouse(settings: TrainerSettings) -> bool:
     """Return whether the lighthouse is set only because the nodes of one unnamed world meet there."""
+    # ``procguard-run`` repeats the job ID in this environment variable if it has derived it from the
+    # rendezvous.
     is_own_job = settings.job_id == Variable(RUN_JOB_ID, str).read(os.environ)
     return settings.job_id is not None and is_own_job and not settings.group
 
@@ -83,6 +85,8 @@ class LoneMembership:
         if request.commit_failures > 0:
             self._quorum_number += 1
         stops = request.stops if self.group_world_size == 1 else self._agreed_stop
+        # The Manager expects one entry per rank. No peer uses their addresses, so copies of this rank's
+        # suffice.
         member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)
         quorum = Quorum(
             QuorumId(0, self._quorum_number), self._job_id, (member,), directive=self._review(request)
@@ -126,6 +130,7 @@ class LoneMembership:
         timer.start()
 
     def is_lease_valid(self) -> bool:
+        """Allow the quorum's reuse until a stop is requested, which only a new quorum can announce."""
         return not self._requested_stop
 
     def _ignore(self, *arguments: object, **keywords: object) -> None:

@@ -211,6 +211,7 @@ class Membership:
             ReplicaGroupLost: another rank of the group has exited.
         """
         asked_at = time.monotonic()
+        # An *observer* only fetches the state during startup. It is in no step, so it skips the wait.
         observes = self._group is None and participant.report is not None and participant.report.observes
         waited_s = (
             0.0 if observes else self._supervisor.await_listener(min(LISTENER_TIMEOUT_S, timeout_s / 2))
@@ -228,8 +229,12 @@ class Membership:
                 participant, timeout_s, lambda: supervisor.incarnation_end, waited_s, self._get_stop_scope
             )
             epoch = self._client.epoch
+        # The job had already ended. An older lighthouse sends no description (``loss``), and does not tell
+        # the launcher.
         if quorum.directive is not None and quorum.directive.is_late and not quorum.directive.loss:
             self._departure.record_peer_finished(quorum.directive.lost_step)
+        # A *trial* quorum commits no step, so it must not be reported to a restarted lighthouse as the last
+        # one.
         if not quorum.is_trial:
             self._supervisor.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
         return quorum
@@ -337,6 +342,7 @@ class Membership:
         - After a crash, they must all restart.
         - After a graceful exit, which usually means that training is complete, they may finish their step.
         """
+        # A *suspicion* is any cause after which the process may still be alive.
         if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
             self._group.on_evicted(incarnation, cause)
         elif self._group is not None and incarnation == self.incarnation:

@@ -253,6 +253,7 @@ class ProcessWatcher:
             return False, self._poll_pidfd()
         try:
             stat = self._entry.stat()
+            # /proc may hide the status from this process. Once it has, no later value is trusted.
             self._exit_status_hidden |= stat.exit_status is None
             if stat.exiting:
                 return False, exit_cause(self._exit_status_of(stat))

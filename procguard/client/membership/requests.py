@@ -266,6 +266,7 @@ class Requests:
             self._on_lookup_reply(message)
         elif isinstance(message, Rejoin):
             self._on_rejoin(message, now)
+        # ``HelloWanted`` means that the lighthouse does not know this process. Do not rejoin only to leave.
         elif isinstance(message, HelloWanted) and self._has_ended and self.pending is RequestKind.LEAVE:
             self.clear_pending()
         elif isinstance(message, HelloWanted):
@@ -342,6 +343,7 @@ class Requests:
                 # incarnation to correct the registration.
                 self._send_hello(force_resume=True)
             return
+        # A restarted lighthouse knows of no eviction, and may accept the ended incarnation again.
         is_revived = self._has_ended and known is not None and welcome.incarnation == known.incarnation
         if is_revived and welcome.epoch <= self._ended_in_epoch:
             return  # stale Welcome, requested before the incarnation ended
@@ -363,14 +365,17 @@ class Requests:
             self._request(now)
 
     def _on_rejoin(self, rejoin: Rejoin, now: float) -> None:
+        """Record that this incarnation has ended, and rejoin if the pending request needs that."""
         if self.welcome is None or rejoin.incarnation != self.welcome.incarnation or self._has_ended:
             return
         self._has_ended = True
         self._ended_in_epoch = self.epoch
         if rejoin.cause.kind is CauseKind.HEARTBEAT_TIMEOUT:
             self._effects.append(HeartbeatsLost())
+        # A *suspicion* is any cause after which the process may still be alive.
         if self.hello.group_world_size > 1 and not rejoin.cause.is_suspicion:
             self.group_loss_cause = rejoin.cause
+        # Keep sending the departure, because its reason affects the job's outcome.
         if self.pending is RequestKind.LEAVE and self._leave is not None and self._leave.reason:
             return
         if self.pending in _EXPECTED_ACK or self.group_loss_cause is not None:
@@ -399,6 +404,8 @@ class Requests:
         if own_entry in [(p.replica_id, p.incarnation, p.round) for p in members]:
             self.quorum = formed.quorum
             self.epoch = formed.epoch
+            # A *trial* quorum commits no step, so it must not be reported to a restarted lighthouse as the
+            # last one.
             if not formed.quorum.is_trial:
                 self._last_quorum = formed.quorum
             self.clear_pending()

@@ -180,6 +180,7 @@ class HeartbeatSender:
     def send(self, token: bytes, incarnation: Incarnation, trainer: TrainerStatus, now: float) -> Effects:
         """Send a heartbeat. ``token`` is the random ID of the trainer process."""
         self._sent_at = now
+        # Keep a fixed rhythm, but send no burst of heartbeats after a delay.
         self.due_at = max(self.due_at + self.interval_s, now + self.interval_s / 2)
         status = trainer.is_suspended, trainer.phase, trainer.progress, trainer.step, trainer.stop_scope
         yield ToLighthouse(Heartbeat(token, incarnation, self._threaded, *status), self._one_way)
@@ -240,6 +241,7 @@ class ConnectionMonitor:
         self._published_at = now
 
     def on_message(self, now: float, *, is_broadcast: bool) -> Effects:
+        # Only a reconnect raises the timeout, so this message ends an outage.
         if self._timeout_s > SILENCE_TIMEOUT_S:
             yield _log(logging.INFO, "The lighthouse is reachable again")
             yield ToTrainer(LighthouseUnavailable(is_away=False))
@@ -370,6 +372,7 @@ class Session:
                 notices.raise_epoch(message.epoch)
                 notices.seq = max(notices.seq, message.seq)
                 yield from self._forward_notices(message)
+                # The echo of the request's time renews the trainer's quorum lease.
                 if message.asked_at:
                     yield ToTrainer(NotificationsUpToDate(message.asked_at))
             case Welcome() if message.incarnation == self._claim.incarnation:
@@ -397,6 +400,8 @@ class Session:
                 self.is_left_behind = True
                 yield ToTrainer(ExcludedFromQuorum(message.quorum_id))
             case Ack() if report is not None and message.kind == KIND_OF[type(report)]:
+                # Without a deadline, the crash was reported before the trainer's exit. See ``UncaughtError``
+                # below.
                 self.state = SessionState.DONE if self._exit_report_deadline < inf else SessionState.INACTIVE
                 self._exit_report = None
                 self._retry.due_at = inf
@@ -419,6 +424,8 @@ class Session:
             return
         notices.raise_epoch(message.epoch)
         if isinstance(message, NoticeBatch):
+            # After a gap, forward the batch but keep the old number, so that the resync fetches the missed
+            # ones.
             if message.seq == notices.seq + 1:
                 notices.seq = message.seq
             yield from self._forward_notices(message)

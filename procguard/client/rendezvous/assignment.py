@@ -27,6 +27,7 @@ def round_for_node(name: str, formed: RoundAssignment) -> Round:
         node.offer.trained_rounds if node.offer.last_round == previous else 0 for node in formed.nodes
     ]
     new_nodes = [node.name for node in formed.nodes if node.offer.last_round not in (None, previous)]
+    # An eviction resets ``last_round`` but not ``trained_rounds``, which tells such a node from a new one.
     reconnected = [
         node.name for node in formed.nodes if node.offer.last_round == 0 and node.offer.trained_rounds
     ]

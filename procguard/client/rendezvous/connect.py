@@ -111,6 +111,7 @@ def connect(
     worker_environment = {
         "PROCGUARD_LIGHTHOUSE": str(lighthouse_address),
         "PROCGUARD_JOB_ID": run_id,
+        # From the repeated ID, a trainer learns that the lighthouse is set only for this rendezvous.
         RUN_JOB_ID: run_id,
     }
     if settings.keys and not is_shared:
@@ -122,6 +123,8 @@ def connect(
 
 def _replica_group_of_run(settings: TrainerSettings, run_id: str) -> HostedReplica | None:
     """If this run's workers form one replica group of a fault-tolerant job, return that group."""
+    # This must be the job that the workers will join. Without a lighthouse of their own, they get the run's
+    # ID.
     job_id = settings.job_id or (DEFAULT_JOB if settings.lighthouse else run_id)
     timeout = settings.quorum_timeout or QUORUM_TIMEOUT
     return HostedReplica(job_id, settings.group, timeout.total_seconds()) if settings.group else None

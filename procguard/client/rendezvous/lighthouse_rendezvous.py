@@ -191,6 +191,7 @@ class LighthouseRendezvous:
         return joined
 
     def _count_round(self, number: int) -> None:
+        """Update ``_trained_rounds``, from which all nodes derive the one that has trained the longest."""
         if self._trained_rounds and number == self._last_round + 1:
             self._trained_rounds += 1
         else:
@@ -280,6 +281,8 @@ class LighthouseRendezvous:
         silent_s = now - session.last_received_at
         if silent_s > options.connect_timeout_s:
             raise LighthouseUnreachable(explain_unreachable(self._lighthouse_label, silent_s))
+        # ``GOES_ON`` means that the job is training without this node, so the wait is not a failure to form a
+        # round.
         may_wait = options.waits_as_spare or session.has_handed_over
         if may_wait and session.waiting and session.waiting.reason is RoundReason.GOES_ON:
             self._last_spare_at = now

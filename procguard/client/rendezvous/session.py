@@ -204,6 +204,7 @@ class NodeSession:
         """Whether this node waits for a round while the job continues without it."""
         is_waiting = self._report.offer is not None and self.is_answered
         waiting = self.waiting if is_waiting else None
+        # ``GOES_ON`` is also the default reason, in which case ``have``, the number of waiting nodes, is 0.
         return waiting is not None and waiting.reason is RoundReason.GOES_ON and waiting.have > 0
 
     @property
@@ -242,6 +243,8 @@ class NodeSession:
         """Why the current round was canceled, or "" if it is still valid."""
         if self.eviction_cause is not None:
             return f"the lighthouse evicted this node: {self.eviction_cause}"
+        # A status with an earlier round is stale, or comes from a lighthouse that has yet to restore the
+        # round.
         if self.round is None or self.status is None or self.status.round < self.round.id:
             return ""
         if self.status.end is RunEnd.FAILED:
@@ -255,6 +258,7 @@ class NodeSession:
         status = self.status
         if self.eviction_cause or self.round is None or status is None or status.round != self.round.id:
             return CancelCause()
+        # An earlier lighthouse sends only the text, ``called_off``.
         return status.cancel_cause or cancel_cause_of(status.called_off)
 
     @property
@@ -288,6 +292,8 @@ class NodeSession:
             self._report_timer.due_at = min(self._report_timer.due_at, now + RETRY_DELAY_MIN_S)
 
     def _on_round_formed(self, formed: RoundFormed) -> None:
+        # Accept only a round that was formed from the latest report, and not a late reply to an earlier
+        # offer.
         own_entry = self.name, self._report.incarnation, self._report.serial
         if any((node.name, node.incarnation, node.serial) == own_entry for node in formed.round.nodes):
             if formed.round != self.round:
@@ -301,6 +307,8 @@ class NodeSession:
     def _on_run_status(self, status: RunStatus, now: float) -> None:
         if self.status is not None and status.epoch < self.status.epoch:
             return
+        # ``answers`` is the serial number of the acknowledged report. A broadcast has 0, and must not reset
+        # it.
         answers = max(status.answers, self.status.answers if self.status else 0)
         self.status = status._replace(answers=answers)
         if self.round is not None and status.round == self.round.id:

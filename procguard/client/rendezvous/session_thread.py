@@ -67,6 +67,7 @@ class SessionThread:
             with self.changed:
                 effects = self._handle_frames(frames, time.monotonic())
                 self.cancel_reason = self.session.cancel_reason
+                # The reason stays set until the next round, but the callbacks must run only once per round.
                 is_newly_canceled = (
                     bool(self.cancel_reason) and self.session.round is not self._last_canceled_round
                 )

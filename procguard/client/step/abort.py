@@ -205,6 +205,7 @@ class FencedAbort:
             return self._fence.receive(notice, epoch, self._get_committed_step())
 
     def _apply(self, outcome: Outcome, reason: str) -> None:
+        """Abort the quorum in ``outcome``. After a graceful departure, collectives get time to finish."""
         if outcome.abort is not None and outcome.after_s:
             self._call_later(outcome.after_s, partial(self.abort_quorum, outcome.abort, reason))
         elif outcome.abort is not None:

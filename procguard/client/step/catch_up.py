@@ -6,6 +6,8 @@
 3. The replica runs a *rehearsal*: a local warm-up step that compiles the model and starts the data loader,
    but does not commit.
 4. The replica joins a regular quorum, fetches the latest state and starts training.
+
+``StepDriver.catch_up`` starts this sequence, and ``lighthouse.quorum.observers`` is the other side.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer 
     An incompatible observer, such as one with a different model or world size, receives no state. It raises
     an error later, in its first step.
     """
+    # The lighthouse lists a peer without its ranks if that peer cannot send its state now.
     sources = [peer for peer in peers_of(quorum) if peer.ranks]
     if not sources:
         return None
@@ -76,6 +79,7 @@ def plan_rehearsal(quorum: Quorum, replica_id: str, step: int) -> tuple[Quorum, 
         contributors=peers,
         is_initial_sync=False,
     )
+    # A quorum with observers never commits. Listing the peers gives the script the job's real size.
     placeholder = Quorum(
         QuorumId(0, 0), quorum.job_id, quorum.participants, directive=Directive(observers=absent)
     )

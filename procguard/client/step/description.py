@@ -80,6 +80,7 @@ def abstains(participant: Participant) -> bool:
 
 def wants_repeat(quorum: Quorum) -> bool:
     """Return whether a member has ``Description.wants_repeat``. Such a quorum lasts for one step."""
+    # A nonzero ``formation`` marks a standing quorum.
     return not quorum.formation and any(
         _WANTS_REPEAT in participant.data for participant in quorum.participants
     )
@@ -101,6 +102,7 @@ def state_notes(every: int | None, *, is_outvoted: bool = False, has_checksum: b
     if is_outvoted:
         notes += OUTVOTED_MARKER
     if every is not None or has_checksum:
+        # This announces support for the stronger of two checksums. See ``wire.divergence``.
         notes += WEIGHTED_MARKER
     return [(_STATE_NOTES + notes).decode()] if notes else []
 

@@ -7,6 +7,10 @@ Quorum requests run on the *quorum thread*, and failure notifications arrive on 
 The failure-handling thread and the process group's threads are limited to two actions. They can mark the
 current round as failed. They can also replace the round's standing quorum with a new quorum, until the round
 starts a collective or calls ``wait_quorum``.
+
+``machine.Round`` documents the fields of a round. A *trial* is a round that never commits: a quarantined
+replica's step, or a joining replica's warm-up (its *rehearsal*). A quorum's ``formation`` is nonzero if it is
+standing, and is unrelated to ``Formation``, which does the quorum thread's work.
 """
 
 from __future__ import annotations
@@ -177,6 +181,7 @@ class StepDriver:
             self._catch_up_quorum = quorum
             if quorum is None or not peers_of(quorum):
                 return False
+            # Either all ranks of the replica load the state, or none does.
             has_state = member.vote(
                 current.number, current.state is not None, current.timeout.total_seconds()
             )
@@ -216,6 +221,7 @@ class StepDriver:
         terms = QuorumTerms(
             allow_heal, shrink_only, tuple(self._required_settings), self.abstains, self._wants_repeat
         )
+        # The end of the rehearsal has already begun this round. Undo what the script has changed since then.
         if last is not None and last.is_prestarted:
             last.is_prestarted = False
             self._reload(last)
@@ -258,6 +264,7 @@ class StepDriver:
             and not (current.may_read_state or current.can_reuse)
             and self._expects_healing(current)
         ):
+            # The quorum thread must not call ``state_dict`` during the forward pass, so read the state now.
             current.snapshot = self._state.snapshot()
         current.queued_cuda_work = QueuedWork()
         self._recorder.begin()
@@ -281,13 +288,17 @@ class StepDriver:
     def _state_checksum(self, step: int) -> StateChecksum | None:
         """Return the checksum of this rank's state if the replicas compare theirs at ``step``, or None."""
         if self._heal_check is not None and self._heal_check.has_failed:
+            # The state still differs after a second heal. This value informs the peers, and ends the job.
             return DIVERGED
         comparison = None if self._heal_check is None else self._heal_check.comparison(step)
         if comparison is None and not self._state_check.is_due(step):
             return None
+        # Skip a comparison that needs the unreachable lighthouse, because it would pause training.
         if self._is_alone() and not self._formation.compares_directly:
             return None
         last = self._machine.round
+        # ``comparison`` verifies a recent heal. Without a peer to compare with, only the periodic check
+        # remains.
         if comparison is None or (last and last.has_committed and self._plan().replica_world_size == 1):
             return self._state_check.checksum_if_due(step, self._state.parts)
         return self._state_check.checksum(
@@ -360,6 +371,7 @@ class StepDriver:
             self._load(current)
             self._record_heals(current)
             with self._phases.during(Phase.HEAL):
+                # Peers download the live tensors, so their transfers must end before the optimizer step.
                 self._transport.disallow_checkpoint()
         assert current.quorum is not None
         if current.error is not None and self._plan().destinations:
@@ -518,6 +530,7 @@ class StepDriver:
             update_stats = self._plan().replica_rank in self._machine.contributors(current)
         elif quorum is not None and (index := self._machine.batch_index(current)) is not None:
             batch = self._state.progress.batches + index
+            # Trials never commit, but the lighthouse needs their metrics to readmit the replica.
             update_stats = current.is_trial
         self._phases.record_progress()
         recorder.end(
@@ -556,6 +569,7 @@ class StepDriver:
         state, current.state = current.state, None
         if state is None:
             return
+        # Loading now would overwrite a value that the loop has set for this step, such as the learning rate.
         if name := self._state.find_scalar_set_since(current.snapshot):
             _log.info("The training loop assigned %r during the step; healing before the next step", name)
             self._machine.require_blocking_heal()

@@ -14,6 +14,10 @@ The *epoch* increases each time the lighthouse restarts. A restarted lighthouse 
 failures, and may put an ended incarnation into a new quorum. All members must agree on whether to use that
 quorum, but some may have missed the old notification. Every replica therefore ignores notifications from
 earlier epochs when it checks a quorum.
+
+A quorum's ``formation`` is its sequence number as a standing quorum, or 0 if it lasts for one step. A
+``Regroup`` names its quorum by ``order``, which is ``(epoch, formation)``, and takes effect at ``at_step``.
+It has ``is_over`` if the quorum has already ended, and otherwise schedules a change of members.
 """
 
 from __future__ import annotations
@@ -86,6 +90,7 @@ class Fence:
         known = self._last_regroup
         if not regroup.is_over:
             self._scheduled_to_end = regroup.order
+        # Keep the message for the newest quorum, and for the same quorum the one that ends it soonest.
         if known is None or (regroup.order, -regroup.at_step) >= (known.order, -known.at_step):
             self._last_regroup = regroup
         is_abandoned = (

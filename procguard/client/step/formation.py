@@ -5,6 +5,10 @@ no training step (see ``catch_up``).
 
 ``StepDriver`` submits ``Formation.run`` for each *round* (one attempt at a step) that needs a request. A
 *standing quorum* is reused across steps. A replica that is behind *heals* by fetching a peer's state.
+
+``machine.Round`` documents the fields of a round. A quorum is *broken* if it loses a member or is aborted
+before its use. ``FencedAbort.install`` makes a quorum the one that failures abort, and ``begin_round`` undoes
+that.
 """
 
 from __future__ import annotations
@@ -178,6 +182,8 @@ class Formation:
                 if self._configure(current, quorum, plan):
                     break
             self._abort.begin_round()
+            # If this rank cannot retry alone, its round has now failed, and still needs a quorum for the
+            # vote.
             if not self._machine.on_broken_quorum(current, quorum):
                 self._machine.adopt(current, quorum, self._plan(current, quorum))
                 return
@@ -229,6 +235,7 @@ class Formation:
         # Install the quorum for the duration of the wait, so that a peer's failure aborts it.
         if not self._abort.install(quorum):
             return
+        # The weighted checksum is the stronger one, but earlier releases compute only the plain one.
         checksum = state_sum.sums[0]
         if state_sum.weighted is not None and all_weigh(quorum.participants):
             checksum = state_sum.weighted
@@ -318,6 +325,8 @@ class Formation:
         current.fail(error)
         # Record the stop request. If it came from an operator, this rank may not know about it yet.
         self._machine.stop.request(StopScope(error.stops), error.reason)
+        # If all live replicas are waiting and this one receives failure notifications, it knows the
+        # survivors, which can then agree on the one that saves.
         knows_peers = error.all_wait and self._membership.can_reuse_quorum
         self._machine.adopt_placeholder(
             current, self._participant(current), self._abort.failures() if knows_peers else None
@@ -326,6 +335,7 @@ class Formation:
     def _request(self, current: Round) -> Quorum:
         timeout_s = current.timeout.total_seconds()
         can_reuse = current.can_reuse and not current.broken_quorums
+        # The checksums were equal, so keep the standing quorum. Several ranks must first agree on that.
         if can_reuse and current.compares_in is not None and not self._machine.is_grouped:
             current.number = self._request_count
             return current.compares_in
@@ -364,8 +374,10 @@ class Formation:
             world_size=self._membership.group_world_size,
             address=self._host,
             shrink_only=current.terms.shrink_only,
+            # Two counters share this field. Any nonzero value makes the lighthouse assign a new quorum ID.
             commit_failures=progress.commit_failures + current.broken_quorums * BROKEN_QUORUM_MULTIPLIER,
             data=append_checksum(data, current.state_sum),
+            # ``DEFERRED`` tells the peers that this rank can neither send nor fetch the state in this step.
             ranks=(Rank(self._pg.handle(), DEFERRED if current.defers_healing else metadata),),
             can_stand=self._membership.can_reuse_quorum
             and current.allows_standing_quorum
@@ -457,6 +469,7 @@ class Formation:
             _log.info("Fetched the state of step %d from %s", plan.step, source.replica_id)
 
     def _own_state(self, current: Round, timeout: timedelta) -> Encoded | None:
+        """Return this rank's state, so that the heal can skip equal arrays, such as frozen weights."""
         try:
             with current.queued_cuda_work.wait_and_use_side_stream():
                 return encode(self._state.save(timeout.total_seconds(), current.snapshot))

@@ -5,6 +5,8 @@ next epoch boundary. Checksums are compared at both points, on a schedule derive
 
 To *heal* is to load a peer's training state. ``StepDriver`` calls ``comparison`` before each step, and
 ``observe`` after a step with a new quorum.
+
+The PyTorch adapter's ``verification.verifier`` examines each mismatch, and records it as harmful or harmless.
 """
 
 from __future__ import annotations
@@ -74,12 +76,16 @@ class HealCheck:
         """Update the schedule for a new quorum. A replica that heals must finish healing before the call."""
         self._has_loaded_checkpoint = False
         digests = [split_checksum(participant.data)[1] for participant in quorum.participants]
+        # Some replica heals or has resumed at this step. All members see that, and so schedule the same
+        # checks.
         if plan.step and (
             plan.has_outdated_replicas or any(digest and digest.healed_at == plan.step for digest in digests)
         ):
             self._scheduled_steps = range(plan.step + 1, plan.step + 1 + STEPS_TO_CHECK)
             self._heal_epoch = None if self._get_epoch is None else self._get_epoch()
         name = quorum.participants[plan.replica_rank].replica_id
+        # A heal that a mismatch has caused keeps the record of that mismatch, so that a recurrence is
+        # detected.
         if has_healed and plan.divergence is not None and name in plan.divergence.healing:
             self._healed_at = plan.step
         elif has_healed:

@@ -132,6 +132,7 @@ def _can_heal(participant: Participant) -> bool:
 def _admitted_destinations(quorum: Quorum, behind: list[int], source_count: int) -> list[int]:
     """Return the replicas in ``behind`` that may heal in this step. The choice rotates with the quorum."""
     participants = quorum.participants
+    # The remainder counts the failed steps, without the quorums that broke before their use.
     failures = max(
         [participants[rank].commit_failures % BROKEN_QUORUM_MULTIPLIER for rank in behind], default=0
     )

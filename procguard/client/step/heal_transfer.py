@@ -32,6 +32,7 @@ def fetch_state(
 ) -> Any:
     """Fetch the state from the replica ``plan.source``. Raises ``CheckpointError``."""
     assert plan.source is not None
+    # With ``HTTPTransport``, a rank's ``checkpoint_metadata`` is the URL at which it serves its state.
     source = quorum.participants[plan.source].ranks[rank].checkpoint_metadata
     ours = quorum.participants[plan.replica_rank]
     if not isinstance(transport, HTTPTransport) or _is_plain_attempt(ours):
@@ -55,5 +56,6 @@ def sharing_ranks(replica: Participant, rank: int) -> list[int]:
 
 
 def _is_plain_attempt(replica: Participant) -> bool:
+    # The remainder counts the failed steps, without the quorums that broke before their use.
     failed_commits = replica.commit_failures % BROKEN_QUORUM_MULTIPLIER
     return (failed_commits + 1) % PLAIN_ATTEMPT_INTERVAL == 0

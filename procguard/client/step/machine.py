@@ -13,6 +13,8 @@ the training thread, except in the sections marked for the background quorum and
 - A *trial* is a step that a replica runs alone and does not commit.
 - A *rehearsal* is the trial that a joining replica runs to warm up.
 - A replica in *quarantine* is suspected of being faulty, and runs only trials.
+
+A quorum's ``formation`` is nonzero if it is standing.
 """
 
 from __future__ import annotations
@@ -280,6 +282,8 @@ class StepMachine:
                 # A rank compares even if it cannot reuse the quorum, because its peers may wait for it.
                 current.compares_in = last.quorum
                 current.can_reuse_if_equal = is_reusable
+            # Several ranks must agree on the reuse, so they still send a request, which their group server
+            # answers.
             if current.can_reuse and not self.is_grouped:
                 current.standing = True
                 current.number = last.number
@@ -347,6 +351,7 @@ class StepMachine:
         init_sync = self.options.init_sync and current.terms.allow_heal
         plan = recovery_plan(quorum, me, self._group_rank, init_sync)
         ours = quorum.participants[plan.replica_rank]
+        # The replica's entry has the lowest step of its ranks. If they differ, only a heal can align them.
         if self.is_grouped and (ours.step, ours.committed_in) != local and not plan.is_behind:
             raise ProcGuardError(
                 f"rank {self._group_rank} of replica {me} is at step {local[0]}, another rank of it at step "
@@ -463,6 +468,7 @@ class StepMachine:
         directive = current.quorum.directive
         if current.plan.replica_rank not in contributors:
             return None
+        # On a retry, the lighthouse rotates the batches, to tell a bad batch from a faulty replica.
         shift = directive.batch_shift if directive else 0
         return (contributors.index(current.plan.replica_rank) + shift) % len(contributors)
 

@@ -1,6 +1,10 @@
 """The ``Manager`` methods that a training loop calls within a step: collectives, queries and state hooks.
 
 The base class ``StepDriver`` starts and ends steps. ``Manager`` adds the connection to the lighthouse.
+
+A ``Round`` (see ``machine``) is one attempt at a step. A *trial* is a round that runs alone and never
+commits, in quarantine or as a joining replica's warm-up (*rehearsal*). The round after a rehearsal is
+*prestarted*: it begins before the loop calls ``start_quorum``.
 """
 
 from __future__ import annotations
@@ -75,6 +79,7 @@ class Replica(StepDriver):
         op = op_name(op)
         try:
             if not self.is_participating():
+                # With a batch, this replica counts in its peers' divisor, so zeros would bias the average.
                 if op == "avg" and self.batch_number() is not None:
                     raise ProcGuardError("this replica could not heal, so the average would lack its share")
                 fill_zeros(views)
@@ -86,6 +91,8 @@ class Replica(StepDriver):
             extra: dict[str, Any] = {} if on_lost is None else {"in_place": True}
             if self._formation.checks_steps:
                 extra["step"] = self.current_step()
+            # Sum and divide later, because the backend's average would count the replicas that contribute
+            # zeros.
             work = self._pg.allreduce(
                 views if count is None else [*views, count], "sum" if op == "avg" else op, **extra
             )
@@ -165,6 +172,7 @@ class Replica(StepDriver):
 
     def distrust_state(self) -> None:
         """Force a heal when the next step starts, even if this replica is not behind its peers."""
+        # At the same step, the state from the later quorum wins, so 0 makes this one look outdated.
         self._state.progress = self._state.progress._replace(committed_in=0)
         self._machine.state_replaced()
 

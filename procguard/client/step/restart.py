@@ -13,6 +13,9 @@ _log = logging.getLogger(__name__)
 
 def check_restart(quorum: Quorum) -> None:
     """Log a warning if the job must repeat steps. Raise ``JobFinished`` if the job has already ended."""
+    # The lighthouse attaches the directive. ``lost_step`` is the step that the job had reached, ``is_late``
+    # means that the job has ended, and ``loss`` describes either case. An older lighthouse sends no
+    # description.
     directive = quorum.directive
     if directive is None or not (directive.lost_step or directive.is_late):
         return

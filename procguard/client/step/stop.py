@@ -70,6 +70,7 @@ class StopAgreement:
             can_stop_alone: whether this replica may stop without the lighthouse's confirmation. Pass True if
                 the replica has a single rank and the lighthouse is unreachable.
         """
+        # A standing quorum is the same object in every step, so search it only once.
         if quorum is not self._quorum:
             self._quorum_request = self._find_request(quorum)
             self._quorum = quorum

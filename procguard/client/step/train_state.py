@@ -5,6 +5,8 @@ The state consists of *parts*: named pairs of ``state_dict`` and ``load_state_di
 ``state_dict`` functions may modify the model (FSDP reshards it), so they must not run during a forward or
 backward pass. To send the state to a peer safely, the training loop either pauses while a background thread
 reads the state, or takes a snapshot before the step.
+
+Such a snapshot only references the tensors, and is unrelated to the launcher's snapshots in shared memory.
 """
 
 from __future__ import annotations

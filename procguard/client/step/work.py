@@ -194,6 +194,7 @@ class ManagedWork(AwaitedFuture):
             self._fail(error)
 
     def _is_pending(self) -> bool:
+        # Failed work counts as pending, so that ``_await`` replaces the buffers on the waiting thread.
         return (self._work is not None and not self.done()) or self._has_failed
 
     def _await_own_device(self, limit: timedelta) -> timedelta:
@@ -233,7 +234,7 @@ class ManagedWork(AwaitedFuture):
 
 def _result_and_error(settled: Any, *, needs_result: bool = True) -> tuple[Any, Exception | None]:
     try:
-        if hasattr(settled, "value"):
+        if hasattr(settled, "value"):  # a torch future
             return settled.value(), None
         error = settled.exception()  # result() would re-raise the error and extend its traceback
     except (Exception, concurrent.futures.CancelledError) as raised:  # noqa: BLE001 - user code
@@ -304,4 +305,5 @@ def counter_like(buffer: Any, value: int) -> Any:
     """Return a one-element float32 array or tensor holding ``value``, on the same device as ``buffer``."""
     if hasattr(buffer, "new_full"):
         return buffer.new_full((1,), value).float()
+    # The sum of no elements is ``initial``. This creates the array without importing NumPy.
     return buffer.flat[:0].astype("float32").sum(keepdims=True, initial=value)

@@ -129,6 +129,7 @@ class Heart:
         self._wakeup = Wakeup()
         self._transport = connect(address) if connect else ZmqMemberTransport(address.host, address.port)
         atexit.register(self.close)
+        # ``keep_alive`` may use only a connection that stands for this process's own worker.
         if guard is None and worker_id is None and environ is os.environ:
             _hearts.append(self)
 
