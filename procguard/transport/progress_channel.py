@@ -23,7 +23,7 @@ class ProgressChannel:
         self._path = environ.get(VARIABLE, "")
         self._pipe = environ.get(PIPE_VARIABLE, "")
         self.has_supervisor = bool(self._path or self._pipe)
-        self.has_agent = bool(self._pipe)
+        self.has_agent = bool(self._pipe)  # a guard provides only the socket
 
     def send(self, report: Report) -> bool:
         """Send a report. Returns False on an I/O error."""

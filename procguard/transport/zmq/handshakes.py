@@ -143,6 +143,7 @@ def probe_access(host: str, port: int) -> Access:
     """
     with suppress(OSError, UnicodeError):
         found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
+        # Try IPv4 first, as the clients do.
         for address in sorted({str(info[4][0]) for info in found}, key=lambda address: ":" in address):
             outcome = _probe_handshake(address, port, None)
             if outcome == zmq.EVENT_HANDSHAKE_SUCCEEDED:

@@ -57,7 +57,7 @@ COMMON_OPTIONS: Options = {
     zmq.TCP_KEEPALIVE_INTVL: 5,
     zmq.TCP_KEEPALIVE_CNT: 3,
     zmq.TCP_MAXRT: 25_000,
-    zmq.SNDBUF: MARKER_SNDBUF_BYTES,
+    zmq.SNDBUF: MARKER_SNDBUF_BYTES,  # lets a forked child find and close the socket (see ``after_fork``)
 }
 SERVER: Options = {
     zmq.BACKLOG: BACKLOG_COUNT,
@@ -69,15 +69,15 @@ ROUTER: Options = SERVER | {
     zmq.SNDHWM: PEER_QUEUE_COUNT_MAX,
     zmq.RCVHWM: PEER_QUEUE_COUNT_MAX,
     zmq.MAXMSGSIZE: FRAME_BYTES_MAX,
-    zmq.ROUTER_MANDATORY: 1,
-    zmq.ROUTER_HANDOVER: 0,
+    zmq.ROUTER_MANDATORY: 1,  # report an undeliverable reply instead of dropping it
+    zmq.ROUTER_HANDOVER: 0,  # a new connection cannot take over another's routing ID
 }
 XPUB: Options = SERVER | {
     zmq.SNDHWM: NOTICE_QUEUE_COUNT_MAX,
     zmq.RCVHWM: PEER_QUEUE_COUNT_MAX,
     zmq.MAXMSGSIZE: SUBSCRIPTION_BYTES_MAX,
-    zmq.XPUB_VERBOSE: 0,
-    zmq.XPUB_NODROP: 0,
+    zmq.XPUB_VERBOSE: 0,  # report only a topic's first subscriber
+    zmq.XPUB_NODROP: 0,  # a slow subscriber must not block the others
 }
 CLIENT: Options = {
     zmq.RECONNECT_IVL: RECONNECT_MS,
