@@ -49,6 +49,7 @@ def _tensor_sums(tensor: torch.Tensor, row_bytes: int, weights: torch.Tensor | N
     sums = []
     if weights is not None:
         for block in words.split(WEIGHTED_BYTES_MAX // row_bytes):
+            # Each word and its upper half get their own weight. ``sums`` explains why.
             sums.append((block >> HALF_BITS).mul_(weights[1]).add_(block * weights[0]).sum(1))
     sums += [words.sum(1), words.sum(0)]
     return torch.cat([*(tensor.view(torch.uint8) for tensor in sums), tail])
