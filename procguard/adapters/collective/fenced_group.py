@@ -91,6 +91,7 @@ class GroupQuorum:
     def claim(self, task: Task) -> bool:
         """Remove ``task`` and return True, or return False if another thread has already removed it."""
         with self._lock:
+            # ``_tasks`` is an ordered set, in which every value is None.
             return self._tasks.pop(task, False) is None
 
     def end(self, error: CollectiveError) -> None:
@@ -192,6 +193,8 @@ class FencedGroup(ProcessGroup, Generic[Q]):
             return
         with self._lock:
             quorum = self._quorum
+            # A failure notification can arrive before its quorum is configured. ``_switch_quorum`` then
+            # applies it.
             if quorum is None or quorum_id > quorum.config.quorum_id:
                 self._aborted.add(quorum_id)
                 if len(self._aborted) > ABORTED_COUNT_MAX:

@@ -57,6 +57,7 @@ class IoThread:
         self._current_quorum = current_quorum
         self._wakeup = Wakeup()
         self._ring_wakeup = Wakeup()
+        """Interrupts a collective. It is separate, because ``run_here`` waits on another thread."""
         self._using_ring = threading.Lock()
         self._rendezvous = Rendezvous(listener, self._wakeup)
         self._quorum: RingQuorum | None = None  # may lag behind ``current_quorum()``
@@ -135,9 +136,10 @@ class IoThread:
             self._sequence = 0
             self._rendezvous.begin(quorum.config)
         task = quorum.next_task()
+        # The task without a payload is the connection setup.
         if task is not None and task.payload is not None:
             with self._using_ring:
-                if quorum.next_task() is task:
+                if quorum.next_task() is task:  # ``run_here`` may have run it in the meantime
                     self._reduce(quorum, task, task.payload, quorum.timeout_s)
             return
         if task is not None and self._try_form_ring(quorum):
@@ -158,6 +160,7 @@ class IoThread:
 
     def _reduce(self, quorum: RingQuorum, task: Task, payload: Collective, timeout_s: float) -> None:
         self._sequence += 1
+        # A quorum with one rank has no ring, and its input is already the result.
         if self._ring is not None:
             self._ring.allreduce(payload, self._sequence, timeout_s)
         if not quorum.claim(task):

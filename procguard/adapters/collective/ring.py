@@ -170,6 +170,7 @@ class Ring:
         if payload.step is not None:
             step_tag = (payload.step + 1) % _SEQUENCE_MODULUS
             sequence = step_tag * _SEQUENCE_MODULUS + sequence % _SEQUENCE_MODULUS
+        # Exchange only the headers. The dtype code ``len(DTYPES)`` stands for no data.
         if isinstance(payload, Announcement):
             self._step = 0
             self._is_last_step = True
@@ -187,6 +188,8 @@ class Ring:
         self._last_part = len(parts) - 1
         with np.errstate(all="ignore"):  # do not warn about NaN or inf gradients
             for index, flat in enumerate(parts):
+                # With two ranks, passing whole arrays sends the same number of bytes in one step instead of
+                # two.
                 if is_in_place and (ranks == 2 or ranks * flat.nbytes <= GATHERED_BYTES_MAX):
                     self._gather_and_reduce(payload, sequence, index, flat)
                 else:
@@ -240,6 +243,7 @@ class Ring:
             received = scratch[: segment.size]
             self._exchange(outgoing, received)
             _UFUNCS[payload.op](segment, received, out=segment)
+            # This rank's segment now has its complete sum, so divide it once, before it is passed on.
             if payload.op == "avg" and step == ranks - 2 and isinstance(payload, Payload):
                 divide_in_place([segment], ranks)
 
@@ -276,6 +280,7 @@ class Ring:
             raise self._disconnect_error(self._config.predecessor) from error
         if not received:
             raise self._disconnect_error(self._config.predecessor)
+        # ``_incoming`` holds the header and the data. Compare the header as soon as it is complete.
         is_frame_due = len(self._incoming) == 2
         _consume(self._incoming, received)
         if is_frame_due and len(self._incoming) < 2 and self._received != self._frame:

@@ -91,6 +91,7 @@ def parse_parameters(
     return Parameters(
         lighthouse=lighthouse,
         lighthouse_source=lighthouse_source,
+        # The lighthouse gets no restart limit, because torchrun's agent enforces ``--max-restarts`` itself.
         limits=RunLimits(min_nodes, max_nodes, values["last_call_timeout"] or 0.0, None),
         node_rank=None if node_rank is None else int(node_rank),
         join_timeout_s=values["join_timeout"] or 0.0,

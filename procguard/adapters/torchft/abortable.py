@@ -71,6 +71,8 @@ class AbortableGroup:
         self._pg = pg
         self._innermost: Any = _innermost(pg)
         self._lock = threading.RLock()
+        # A ``TorchQuorum`` serves here only to hold the pending tasks: ``end`` fails them all, and ``claim``
+        # takes one to complete it. The ID -1 stands for no quorum.
         self._quorum = TorchQuorum(QuorumConfig(-1, 0, ()), 0.0)
         self._last_aborted_quorum_id = -1
         """Quorum IDs only increase, so every quorum up to this ID counts as aborted."""
@@ -101,6 +103,7 @@ class AbortableGroup:
             if self._quorum is quorum:
                 # Abort only the inner group, because torchft's wrappers cannot be reused after an abort.
                 _abort(self._innermost, error)
+        # Destroying a Gloo backend blocks until its collectives end, so ``held`` keeps it alive until then.
         _start_thread("abandoned", release_when, lambda: not running, held)
 
     def run_abortably(self, call: Callable[..., T], *arguments: Any) -> T:
@@ -115,6 +118,7 @@ class AbortableGroup:
 
     def _reconfigure(self, original: Callable[[Any], Any], opts: Any) -> Any:
         with self._lock:
+            # torchft passes the quorum ID as ``uuid``.
             self._quorum = TorchQuorum(QuorumConfig(opts.uuid, 0, ()), 0.0)
             self._running = set()
         self._raise_if_aborted(opts.uuid)
@@ -263,6 +267,7 @@ def _innermost(pg: Any) -> Any:
     """Return the group inside any of torchft's wrappers."""
     for _ in range(WRAPPER_DEPTH_MAX):
         inner = getattr(pg, "_pg", None)
+        # torchft's groups have this method, and the PyTorch backend inside the last one does not.
         if not hasattr(inner, "set_rank_info"):
             return pg
         pg = inner

@@ -32,6 +32,7 @@ def install() -> None:
     Raises:
         UsageError: If torchft is missing or unsupported, or an environment variable is invalid.
     """
+    # ``compiled`` is torchft's Rust extension, which defines the classes to replace.
     compiled, manager, groups = _import_torchft()
     if hasattr(manager.Manager, _PATCHED_ATTRIBUTE):
         return

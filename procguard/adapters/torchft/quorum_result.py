@@ -29,6 +29,7 @@ def compute_quorum_result(quorum: Quorum, replica_id: str, group_rank: int, init
     newest = max(weights_version(member) for member in members)
     max_step, _ = newest
     up_to_date = [rank for rank, member in enumerate(members) if weights_version(member) == newest]
+    # The offset by ``group_rank`` spreads a replica's ranks over the up-to-date replicas.
     primary = up_to_date[group_rank % len(up_to_date)]
     sources = [primary] if init_sync and max_step == 0 else up_to_date
     behind = [rank for rank in range(len(members)) if rank not in sources]

@@ -9,6 +9,9 @@ of ``quorum`` and ``vote`` calls:
 
 - The *round* number, which counts step attempts, including retries (``RoundCounter``).
 - The ID of the quorum that committed the rank's current weights (``StateOrigin``).
+
+Two parts of ProcGuard's own Manager are reused: ``StepMachine`` decides whether the last quorum can be
+reused, and ``FencedAbort`` aborts a quorum when a member fails.
 """
 
 from __future__ import annotations
@@ -125,12 +128,19 @@ class RankMember:
             membership.check_group()
             begun = self._collectives.begun if self._collectives is not None else 0
             if machine.round is not None and last is not None:
+                # Reuse requires an all-reduce in the last step, which shows that the peers are still
+                # training.
                 machine.round.has_reduced = begun > last.begun
+            # After a failure, or a jump in the step such as from a checkpoint, the last quorum must not be
+            # reused.
             if request.commit_failures or request.step != self._origin.step:
                 machine.state_replaced()
+            # Any change in the request also prevents reuse, except in the two fields that may differ in every
+            # step.
             terms = QuorumTerms(settings=request._replace(step=0, checkpoint_metadata=""))
             is_valid = membership.is_lease_valid() and self._abort.can_reuse(request.step)
             current_round = machine.next_round(terms, timedelta(seconds=timeout_s), is_valid=is_valid)
+            # The quorum is reused without a request, but the round must still be counted.
             if current_round.quorum is not None:
                 self._rounds.for_quorum()
                 self._rounds.mark_quorum_formed()
@@ -139,6 +149,7 @@ class RankMember:
             machine.begin(current_round, self._clock())
             membership.update_status(step=request.step, phase=Phase.COMPUTE)
             if last is not None and is_same_standing_quorum(quorum, last.quorum):
+                # The steps that a reused quorum lists are stale.
                 result = replace(last.result, max_step=request.step)
             else:
                 result = compute_quorum_result(
