@@ -4,6 +4,9 @@ The job's samples form one sequence, which ``batch_order`` cuts into equal *shar
 per step, or any number with a fixed global batch size. A *place* is a batch's ``BatchPosition``. The schedule
 derives its position from the Manager's committed counters, so a discarded step's shares are assigned again.
 ``ElasticSampler`` and ``StreamSchedule`` subclass it, and ``ElasticLoader`` calls ``take`` for each batch.
+
+The Manager has two step counters: ``current_step()`` counts commits, and ``steps_begun()`` counts attempts,
+including discarded ones. Its ``batches_committed()`` grows by one per replica in each committed step.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ class BatchSchedule:
         description = f"data: {order._replace(group_rank=0)}{data_description}"
         if global_batch_size is not None:
             description += f", global_batch_size={global_batch_size}"
+        # ``require_alike`` returns a function that withdraws the description.
         weakref.finalize(self, manager.require_alike(description)).atexit = False
         self.step_places: list[BatchPosition] = []
         self.step_shares = range(0)
@@ -67,6 +71,7 @@ class BatchSchedule:
         self.requested_epoch: int | None = None
         self.is_abandoned = False
         self._assigned_step = 0
+        """The ``steps_begun()`` to which ``step_places`` belongs, or 0 before the first step."""
         self._num_fetched = 0
         self._batches_committed_before_step = 0
 
@@ -82,6 +87,7 @@ class BatchSchedule:
 
     @property
     def _share_offset(self) -> int:
+        """Corrects ``step * shares`` after skipped data, or a resume with another global batch size."""
         return getattr(self.manager, "share_offset", 0)  # torchft's Manager has none
 
     @property
@@ -181,6 +187,8 @@ class BatchSchedule:
     def _enter_step(self) -> None:
         """Divide a new step's shares among its replicas, and set the weight of this replica's gradients."""
         manager = self.manager
+        # This is ``batches_committed()`` plus the replica's index in the step. It is None if the quorum has
+        # assigned no data to this replica.
         number = manager.batch_number()
         if number is not None and not manager.is_participating():
             manager.report_error(
@@ -206,6 +214,8 @@ class BatchSchedule:
         shares = range(0) if number is None else shares_of(number)
         self.own_shares = shares
         self.contributes = bool(shares) and number not in bad
+        # Otherwise, all replicas have equal weights, which is the default. ``_divide(0, 1)`` returns all
+        # shares of the step, as for a job with one replica.
         if self.global_batch is not None or bad:
             counted = len(self._divide(0, 1)) - sum(len(shares_of(bad_number)) for bad_number in bad)
             weight = len(shares) / counted if self.contributes else 0.0

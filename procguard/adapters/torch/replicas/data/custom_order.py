@@ -86,6 +86,7 @@ class CustomOrder:
             )
         first = self._draw(0)
         self._epochs = {0: first}
+        """The cache of drawn epochs."""
         self._checksum = first.checksum()
         if self._draw(0).checksum() != self._checksum:
             raise UsageError(
@@ -100,6 +101,7 @@ class CustomOrder:
         self.has_equal_batches = isinstance(sampler, WholeSteps) or self.size == len(first.indices)
 
     def __str__(self) -> str:
+        """Describe the order. Replicas compare this text, so the checksum exposes differing samplers."""
         return f"{self.name} (first epoch {self._checksum:08x})"
 
     def reseed(self, seed: int) -> None:
@@ -131,6 +133,7 @@ class CustomOrder:
 
     def indices(self, epoch: int, first: int, end: int) -> list[int]:
         """Return the slice ``[first:end]`` of an epoch's dataset indices."""
+        # With replacement, the indices are independent, so each block can be drawn from a seed of its own.
         if self._is_lazy:
             end = min(end, self.length)
             size = len(self.source.data_source)

@@ -3,6 +3,10 @@
 It connects three objects. The *sampler* (a ``BatchSchedule``) decides which batch positions this rank gets.
 The *source* loads the batch at a position, from a map-style dataset or a stream. ``EpochPasses`` decides when
 a loop over the loader ends, and whether it is empty because the job has already completed that epoch.
+
+A *share* is the unit in which data is divided among replicas (see ``batch_order``). ``self._loop`` is the
+state that the loader has in common with the model and optimizer wrappers (see ``loop.state``). Its
+``recorder``, if any, keeps each step's batches, so that a step with suspicious gradients can be repeated.
 """
 
 from __future__ import annotations
@@ -128,6 +132,7 @@ class ElasticLoader:
     @property
     def epoch(self) -> int:
         """The number of epochs whose samples have all been committed."""
+        # A script that reads the epoch probably continues there after a restart, instead of counting from 0.
         self._loop.guesses.on_read("epoch")
         return self.sampler.epoch
 
@@ -163,6 +168,7 @@ class ElasticLoader:
         return getattr(self.sampler.manager, "expected_replicas", 1) if fixed is None else fixed.shares
 
     def __bool__(self) -> bool:
+        # Without this method, ``if loader:`` would call ``__len__``, which raises for a stream.
         return True
 
     @property
@@ -215,10 +221,14 @@ class ElasticLoader:
         """Yield the batches of one pass. Unless ``start`` is None, yield each with its index."""
         manager = self.sampler.manager
         position = self._loop.position
+        # Only a loop may be empty to skip a completed epoch. A lone ``next()`` call must get a batch.
         by_next = internals.is_advanced_by_call()
         is_loop = not by_next or next_call_is_loop()
         if not by_next and self._loop.driver is not None and self._loop.driver.can_restart:
+            # Warn about ``zip``, ``cycle`` or ``enumerate``, whose own position a restart would reset.
             self._loop.guesses.check_wrappers(self._iterator(), uses_steps=position.uses_steps)
+        # ``MANAGED`` means that the script counts with ``epochs()``. Once it has looped, a lone ``next()``
+        # only inspects the data, so it reads the original loader and starts no step.
         is_peek = not is_loop and position.counting is Counting.MANAGED and position.has_looped
         if is_peek or getattr(manager, "is_shut_down", False):
             yield from self.original if start is None else enumerate(self.original, start)

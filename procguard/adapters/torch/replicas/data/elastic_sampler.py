@@ -71,7 +71,9 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         self._seeds: tuple[int | None, int] = None, seed
         """The ``order_seed`` and fallback seed that the current order was built from."""
         self._own_seed = seed
+        """The value of ``order.seed``, which also seeds each batch, while ``order_seed`` shuffles."""
         self._fallback_seed = seed
+        """The value of ``order.seed`` in a job without an ``order_seed``. See ``fall_back_to``."""
         self._permutations: EpochPermutations | None = None
         self._drawn_epoch = -1
 
@@ -114,10 +116,12 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
             if self._custom is not None:
                 self._custom.reseed(self.order.seed if seed is None else seed)
         order = self.order
+        # A batch may span two epochs, so take the epoch of its last sample.
         epoch = ((order.batch_index(place) + 1) * order.batch_size - 1) // order.dataset_size
         # Some orders have to replay the epochs in between.
         is_slow = abs(epoch - self._drawn_epoch) * order.dataset_size >= SLOW_SHUFFLE_SAMPLES
         self._drawn_epoch = epoch
+        # ``slow_work`` suspends hang detection.
         with slow_work("shuffling") if is_slow else nullcontext():
             if self._custom is not None:
                 return self._custom.samples(order, place)

@@ -4,6 +4,10 @@ A *pass* is one iteration over the loader. ``Position`` is the state machine tha
 step with the job's epoch after a restart or a heal. A *peek* is a batch that the script fetched only to
 inspect it, as in ``next(iter(loader))``. The *driver* exists only under a ``TrainingManager``, such as that
 of ``prepare()``.
+
+The driver (``loop.driver``) skips the passes of completed epochs. ``loop.position`` describes each ``Effect``
+and ``Role``. ``schedule.end_updates()`` commits a step that is still open because the script has stepped only
+some of its optimizers.
 """
 
 from __future__ import annotations
@@ -44,6 +48,8 @@ class EpochPasses:
         self._position.assume(Counting.MANAGED, schedule.epoch)
         while (epoch := schedule.epoch) < count and not self._has_stopped():
             begun = manager.steps_begun(), schedule.batches_left
+            # After a resume, the code at the top of the epoch may run a second time. Keep the state from
+            # before it, so that its changes can be undone.
             if self._driver and manager.resumed:
                 manager.resumed.epoch_begins()
             self._position.begin_epoch(epoch)
@@ -79,6 +85,7 @@ class EpochPasses:
         manager = self._manager
         position = self._position
         schedule.end_updates()
+        # The open step has no batch left and no new step can start, so a peek gets the first batch again.
         if not is_loop and schedule.is_serving_step() and schedule.has_all_batches:
             yield schedule.step_places[0]
         else:
@@ -97,6 +104,7 @@ class EpochPasses:
                 self._apply(effects)
                 if Effect.ABANDON in effects:
                     break
+                # Only the next fetch shows whether the script has trained on this batch. See ``undo_peek``.
                 if by_next:
                     position.on_possible_peek(current, manager.steps_begun(), by_next=True)
                 yield place
@@ -127,8 +135,11 @@ class EpochPasses:
         """Return whether the pass starts another step."""
         if not self._position.may_continue(current, self._schedule.epoch):
             return False
+        # ``MANAGED`` means that the script counts with ``epochs()``, which a stop request ends too.
         if self._position.counting is Counting.MANAGED:
             return not self._has_stopped()
+        # A restarted script that counts for itself may run more passes than its peers. If such a pass cannot
+        # commit, the peers may have finished.
         may_be_over = self._position.may_be_surplus(current) and self._manager.errored() is not None
         return not (may_be_over and self._manager.peer_has_finished(PEER_EXIT_WAIT_S))
 

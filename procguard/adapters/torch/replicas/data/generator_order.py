@@ -31,6 +31,8 @@ def generator_seed(loader: DataLoader[Any]) -> int | None:
         return None
     seed = generator.initial_seed()
     state = generator.get_state()
+    # The seed of an unused generator reproduces the script's order. It no longer describes a used generator,
+    # so the state is hashed instead.
     is_unused = torch.equal(state, torch.Generator(generator.device).manual_seed(seed).get_state())
     return seed % SEED_MODULUS if is_unused else zlib.crc32(state.numpy())
 

@@ -59,6 +59,7 @@ class IndexedSource:
         if self._batches is None:
             # Creating a ``DataLoader`` iterator advances the global RNG. Prevent that after step 0, so that a
             # restart does not change the random numbers that training uses.
+            # The workers' seeds then come from the step, so that new workers do not repeat earlier ones.
             if step and not self._has_generator:
                 self._loader.generator = torch.Generator().manual_seed(derived_seed(self._root_seed, step))
             with torch.random.fork_rng([], enabled=step > 0):

@@ -63,10 +63,13 @@ class MicroBatches:
         """
         own, total = self._sum(count, float(self._schedule.contributes))
         if not (total and self.weight):
+            # There are no tokens, or these gradients are ignored, so any nonzero divisor will do.
             return 1.0
+        # If a replica is excluded for non-finite gradients, ``FiniteCheck`` rescales by these fractions.
         loop_of(self._manager).contribution = contribution_of(self._manager)._replace(
             loss_fraction=own / total
         )
+        # The gradients are later multiplied by ``weight``, which this factor cancels.
         return total * self.weight
 
     def average(self, loss: float | torch.Tensor) -> float:

@@ -65,6 +65,7 @@ def with_rank_batches(loader: Any, ranks: int) -> Any:
 
 
 def _has_own_order(loader: Any) -> bool:
+    """Return whether the sampler is the script's own. Those of PyTorch and ProcGuard need no comparison."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return False
     batches = loader.batch_sampler

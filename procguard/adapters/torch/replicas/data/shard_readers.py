@@ -74,6 +74,7 @@ class ShardReaders:
             found += zip(block.indices[cursor.offset : end], block.samples[cursor.offset : end], strict=True)
             if end < len(block.samples):
                 return found, cursor._replace(offset=end)
+            # A block without a state is the last of its shard.
             if not block.state:
                 return found, None
             cursor = Cursor(cursor.shard, cursor.block + 1, 0, block.state)
@@ -106,6 +107,7 @@ class ShardReaders:
         prefetch_blocks = -(-(loader.prefetch_factor or 1) * (loader.batch_size or 1) // size)
 
         def request(block: int) -> Future[Block]:
+            # The first request opens the shard at the cursor. With None, the worker reads its next block.
             return worker.submit(_read_in_worker, key, cursor if block == cursor.block else None)
 
         return _OpenShard(request, cursor.block, prefetch_blocks, number)

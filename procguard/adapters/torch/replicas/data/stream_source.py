@@ -4,6 +4,9 @@
 *lane*. In each step, all ranks derive the same plan from the committed position, read the lanes that supply
 their own samples, and exchange the lanes' new cursors. If a shard has run out, they repeat that for the
 missing samples. Every rank thus knows the whole position, and can continue any shard.
+
+``current_step()`` is the job's step. ``state_dict()["step"]`` is the step of this replica's own state, which
+is lower until the replica has healed. ``steps_begun()`` identifies an attempt at a step.
 """
 
 from __future__ import annotations
@@ -108,6 +111,8 @@ class StreamSource:
         self._open_shards = open_shards
         self._shards = Shards(loader.dataset, seed, shuffle_buffer)
         self._layout = f"{self._shards.count} shards, shuffle_buffer={shuffle_buffer}, seed={seed}"
+        # A stream has no length, so the size of 1 is a dummy. The order only divides each step among the
+        # ranks.
         order = batch_order(
             1, loader.batch_size or 1, batches_per_step, group_rank, group_world_size, False, seed
         )
@@ -129,6 +134,7 @@ class StreamSource:
             self._last_read_attempt = step
             self._samples = {}
             self.begin_pass()
+            # A rehearsal runs without the peers, so there are no cursors to exchange.
             is_warmup = not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
             if not is_warmup:
                 self._read_step_samples()
@@ -215,6 +221,7 @@ class StreamSource:
         empty_rounds = 0
         while True:
             try:
+                # Without a plan, this rank reads nothing, but the other ranks still need it in each exchange.
                 updates = {} if plan is None else self._read_round(plan, local_indices, used_shards)
             except Exception as error:
                 self._readers.reset()
@@ -234,6 +241,7 @@ class StreamSource:
             if not any(update.is_short for update in merged.values()):
                 break
             empty_rounds = 0 if any(update.samples for update in merged.values()) else empty_rounds + 1
+            # Each empty round exhausts a shard, so this covers the rest of the epoch and all of the next.
             if empty_rounds > 2 * self._shards.count:
                 raise UsageError(f"{self._shards.name} had no samples in a whole epoch; make it restartable")
         if plan is not None:
@@ -279,6 +287,7 @@ class StreamSource:
             for number, (index, sample) in zip(numbers, found, strict=False):
                 if number in local_indices:
                     self._samples[number] = first + index, sample
+            # Several ranks may read a lane, but only one of them reports it.
             if numbers[0] in local_indices:
                 end = after or before
                 state = end.state if end.block != before.block else b""
@@ -313,6 +322,8 @@ def exchange(
     Each rank fills in its own lanes and leaves zeros in the others, for a ``MAX`` all-reduce. The number and
     sizes of the collectives do not depend on the read position, which a replica may not know yet.
     """
+    # A row is a flag that marks it as present, and then an ``Update`` with the length of its state. The
+    # states vary in size, so they follow in a second all-reduce.
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
     for lane, update in local_updates.items():
         rows[lane] = [1, *map(int, update[:-1]), len(update.state)]

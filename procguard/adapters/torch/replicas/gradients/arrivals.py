@@ -56,6 +56,7 @@ class Arrivals:
         self._muted_in: dict[Context, _Muted] = {}
         self._selected: set[int] = set()
         self._excepted: list[int] = []
+        """The keys of ``_selected`` that are not in ``_muted``."""
         self._hooked: dict[int, torch.device] = {}
         self._contexts: dict[torch.device, Iterator[Context]] = {}
         weakref.finalize(self, self._log.clear).atexit = False  # the hooks outlive this object
@@ -88,6 +89,8 @@ class Arrivals:
 
     def select(self, keys: set[int], excepted: Iterable[int]) -> None:
         """Choose the parameters to which ``mute`` applies. ``keys`` must not be modified later."""
+        # The wrapper passes the same set until the trained parameters change. Only the previous exceptions
+        # then have to be muted again.
         if keys is not self._selected:
             self._muted.clear()
             self._selected = keys

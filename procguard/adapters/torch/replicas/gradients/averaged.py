@@ -61,6 +61,7 @@ class AveragedParameters:
 
     def others(self, parameters: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Return those of ``parameters`` that this wrapper does not average."""
+        # A fast path for the usual optimizer, which lists the model's parameters in order.
         if len(parameters) <= len(self.tensors) and all(map(is_, parameters, self.tensors)):
             return []
         return [parameter for parameter in parameters if id(parameter) not in self.ids]
@@ -107,6 +108,7 @@ class AveragedParameters:
 
     def check_not_replaced(self, module: nn.Module) -> None:
         """Raise if a parameter was replaced after wrapping, because its gradient would not be averaged."""
+        # The first test is a faster form of the second.
         if self.ids <= internals.parameter_ids(module) or self.ids <= set(map(id, module.parameters())):
             return
         for name, parameter in module.named_parameters():
@@ -122,4 +124,5 @@ def wrapper_of(parameter: torch.Tensor) -> Any:
     """Return the ``DistributedDataParallel`` that averages a parameter, or None."""
     found = _owners.get(parameter)
     wrapper = found and found()
+    # A wrapper is retired once its Manager has shut down, after which the model may be wrapped again.
     return None if wrapper is None or wrapper._is_retired else wrapper

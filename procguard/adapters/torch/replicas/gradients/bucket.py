@@ -5,6 +5,9 @@ place and reused across steps. It is reallocated if an aborted reduction may sti
 still holds an earlier gradient. With sharded parameters, it is dropped after every reduction to save memory.
 
 Gradients are identified by ``data_ptr``, because user code may replace ``parameter.grad`` or its data.
+
+In each backward pass, the calls are ``begin``, then ``fill`` as gradients arrive, then ``tensor_to_reduce``.
+They come from ``ddp`` and ``reduction``.
 """
 
 from __future__ import annotations
@@ -124,6 +127,8 @@ class Bucket:
                 self._copy(gradients, moved, scale, is_whole=len(indices) == len(parameters))
         moved += [index for index in absent if include_frozen or parameters[index].requires_grad]
         owners = list(map(parameters.__getitem__, moved))
+        # ``detach`` creates tensor objects that the bucket does not hold, so ``begin`` can tell from a weak
+        # reference whether the script has kept one.
         given = list(map(torch.Tensor.detach, map(views.__getitem__, moved)))
         if self._is_sharded:
             given = list(map(distributed_like, owners, given))
@@ -151,6 +156,7 @@ class Bucket:
     def tensor_to_reduce(self, extras: Mapping[int, float]) -> torch.Tensor:
         """Return ``flat``, once all gradients are copied in. The extras that ``extras`` omits are zero."""
         assert self.flat is not None
+        # A later call in the same pass must not overwrite the reduced counts and extras.
         if self._version is None:
             if self.size > self._extras_offset:
                 self.flat[self._extras_offset :].zero_()

@@ -120,6 +120,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         self.module = module
         self._manager = manager
         self._spans_replica = whole_replica is not None
+        """Whether all ranks of the replica train this model in lockstep. See ``WholeReplicaOptions``."""
         self._local_group: Any = whole_replica.local_group if whole_replica else None
         self._bucket_cap_bytes = bucket_cap_mb * MEBIBYTE
         self._averaged = AveragedParameters(self, module)
@@ -155,6 +156,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
             description += " with on_nonfinite='exclude'" if self._finite.exclusion_enabled else ""
         weakref.finalize(self, manager.require_alike(description)).atexit = False
         self._install_hooks()
+        # A single compiled graph would deliver all gradients at its end, too late to overlap with anything.
         if self._overlaps and not self._is_sharded:
             self.split_graphs(self._bucket_bytes())
         loop_of(manager).models.add(manager, self, self._norms)
@@ -282,6 +284,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         """Handle a gradient that is not muted: start the pass's reduction, and send any complete bucket."""
         key = id(parameter)
+        # The first gradient of a pass schedules ``_finish``, unless the pass only accumulates.
         self._muted_accumulate = self._is_accumulating()
         if not self._muted_accumulate and self._backward_id != internals.current_backward():
             if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
@@ -291,13 +294,16 @@ class DistributedDataParallel(internals.GraphSplittingModule):
             after_backward(self._backward_ended)
         overlaps = self._overlaps and not self._muted_accumulate
         if self._reduction is None:
+            # Starting a step may load a peer's weights, so that waits for ``_finish``, without overlap.
             if overlaps and not backward_must_start_step(self._manager):
                 self._reduction = self._new_reduction()
+            # Mute all gradients except the *watched* ones, which may complete a bucket.
             self._arrivals.select(self._averaged.ids, self._reduction.watched() if self._reduction else ())
         reduction = self._reduction if overlaps else None
         if reduction is not None:
             reduction.use_current_stream(parameter)
         self._record([key])
+        # ``_record`` may have just turned the overlap off.
         if reduction is not None and self._overlaps:
             self._arrivals.deselect(reduction.ready(*self._bucket_slots[key]))
         self._arrivals.mute(parameter)
@@ -339,6 +345,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
             self._norms.clear()  # the script may have clipped or unscaled the gradients
 
     def _on_discard(self) -> None:
+        """In a job with one process, mark a discarded step's new gradients, and watch for their reuse."""
         if self._is_alone:
             self._record_muted()
             self._arrivals.hook(self._stale.mark(self._averaged.tensors))
@@ -369,6 +376,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
     def _check_parameters(self) -> None:
         arrived = self._arrived
         self._arrived = set()
+        # A replaced parameter has no hook, so the search for one is needed only if a hook did not fire.
         if len(arrived) < len(self._averaged.ids) and not (self._may_miss_backward and arrived):
             self._averaged.check_not_replaced(self.module)
 
@@ -377,6 +385,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         ranks = loop_of(self._manager).data_ranks
         if ranks == 1 or self._ranks_verified:
             return
+        # None means that this step could not tell, so the check runs again in the next step.
         shared = ranks_share_gradients(self.module, ranks, self._manager.errored() is not None)
         self._ranks_verified = bool(shared)
         if shared is False:
@@ -409,6 +418,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         return min(self._bucket_cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / TARGET_BUCKET_COUNT))
 
     def _new_buckets(self) -> list[Bucket]:
+        # FSDP delivers the gradients of one unit together, so keep them adjacent.
         parameters = sorted(self._averaged.tensors, key=lambda parameter: self._units.get(id(parameter), -1))
         ranks = 1 if self._local_group is None else self._local_group.size()
         num_extras = num_extras_needed(self._finite, self._order, ranks)

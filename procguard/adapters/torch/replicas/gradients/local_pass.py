@@ -73,6 +73,7 @@ class LocalPass:
         if indices != self._indices:
             return True
         versions = list(map(internals.version_of, gradients))
+        # A change to only some gradients suggests another backward pass, which no hook has noticed.
         return versions != self._versions and len(set(map(sub, versions, self._versions))) > 1
 
     def _gradients(self) -> tuple[Sequence[int], list[torch.Tensor]]:

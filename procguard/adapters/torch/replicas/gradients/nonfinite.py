@@ -14,6 +14,9 @@ gradients to make up for the missing samples.
 In each backward pass, ``Reduction`` calls ``begin``, ``add``, ``results`` and ``on_read``. It sends ``flags``
 with the last bucket, and passes their sums to ``rescale_factor``. To *repair* is to make the gradients finite
 before the update, for example with ``nan_to_num_``.
+
+An *overflow* is a pass with non-finite gradients, which is routine under a ``GradScaler``.
+``loop.script_may_repair`` is true unless the user has set ``on_nonfinite`` explicitly.
 """
 
 from __future__ import annotations
@@ -68,6 +71,7 @@ class FiniteCheck:
         self.expects_exclusion = False
         """Whether some replica is likely to be excluded in this step, for example because it is a retry."""
         self._step = -2
+        """The step of the last pass. Initially, no step looks like its retry or its successor."""
         self._summarizer = Summarizer()
         self._indices: list[int] = []
         self._summaries: list[torch.Tensor] = []
@@ -77,10 +81,15 @@ class FiniteCheck:
         self._was_finite: bool | None = None
         """The result of the last check, or None if this replica had no samples in that step."""
         self._finite_before = False
+        """Whether ``_was_finite`` was True when this pass began."""
         self._overflows = 0
         self._follows_overflow = False
+        """Whether the last two checks have both found non-finite gradients."""
         self._may_repair = False
         self._has_missed_repair = False
+        """Whether the script has had its chance: it left this step unrepaired, or the last pass was
+        excluded.
+        """
         self._unrepaired_step = -1
         self._sent_nonfinite_in = -1
         self._received_nonfinite_in = -1
@@ -95,6 +104,7 @@ class FiniteCheck:
         can_wait = loop.script_may_repair and (manager.confirms_steps or not manager.has_peers)
         self._has_missed_repair = step in (self._unrepaired_step, loop.rejected_step) or self._is_excluded
         self._may_repair = can_wait and not (self._has_missed_repair or loop.has_scaler)
+        # Deferring costs the overlap, so it is limited to a retry and to the pass after an exclusion.
         self.defers_allreduce = self._can_defer and (step == self._step or self._is_excluded)
         self.expects_exclusion = self.exclusion_enabled and (step != self._step + 1 or self._saw_exclusion)
         self._finite_before = self._was_finite is True
@@ -102,6 +112,7 @@ class FiniteCheck:
         self._indices = []
         self._summaries = []
         self._is_excluded = False
+        # A recorder exists if the outlier check or audits are on. They need norms, while a sum reveals a NaN.
         self.takes_norms = loop.recorder is not None
 
     def add(self, indices: Sequence[int], gradients: Sequence[torch.Tensor]) -> None:
@@ -156,6 +167,7 @@ class FiniteCheck:
             self._sent_nonfinite_in = manager.steps_begun()
         if self.defers_allreduce and dist.is_initialized() and dist.get_world_size() > 1:
             is_faulty = any(all_gather_values(is_faulty))
+        # With a fixed global batch, every replica's samples are required, so the step fails instead.
         self._is_excluded = is_faulty and self.defers_allreduce and not contribution_of(manager).is_required
         if not is_faulty or manager.errored() is not None:
             return self._is_excluded
@@ -230,6 +242,7 @@ class FiniteCheck:
         self._saw_exclusion = bool(flags[EXCLUDED])
         if flags[NEEDS_REPAIR]:
             self._received_nonfinite_in = manager.steps_begun()
+        # Count an overflow only if a peer had none. If all replicas overflow, this one is not at fault.
         if self._follows_overflow and flags[LAST_CHECK_FINITE + rank]:
             self._overflows += 1
         else:

@@ -1,4 +1,8 @@
-"""The fault-tolerant ``Optimizer`` wrapper. It subclasses PyTorch's, so that schedulers accept it."""
+"""The fault-tolerant ``Optimizer`` wrapper. It subclasses PyTorch's, so that schedulers accept it.
+
+``GradScaler.step`` sets the attributes ``found_inf`` and ``grad_scale`` on the optimizer during its call, so
+their presence shows that a scaler is in use.
+"""
 
 from __future__ import annotations
 
@@ -67,6 +71,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients and start a step, unless ``ElasticLoader`` has just started one."""
+        # The ``zero_grad`` that follows ``_is_state_initialization`` is not the loop's, and starts no step.
         was_initializing = self._is_initializing
         self._is_initializing = False
         if not was_initializing:
@@ -91,6 +96,7 @@ class Optimizer(torch.optim.Optimizer):
             self._is_initializing = True
             self.optim.step()
             return False
+        # A job with one process hooks few parameters, and may not have noticed the backward pass yet.
         loop_of(self.manager).models.before_update()
         if not self.manager.is_in_step():
             raise UsageError(self._no_step_message())
@@ -108,6 +114,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _commit(self) -> bool:
         loop = loop_of(self.manager)
+        # In a loop that alternates between optimizers, all replicas must be about to step the same one.
         loop.turns.check(self.manager, self, loop.device)
         commits = self.manager.should_commit()
         if commits:

@@ -64,6 +64,8 @@ class RankExchange:
                 received = torch.empty_like(flat)
                 work = dist.all_to_all_single(received, flat, group=self._group, async_op=True)
                 self._scattering.append(_BucketInFlight(flat, allreduce_shard, work, received))
+            # A wait for NCCL blocks only the stream. A wait for Gloo blocks the backward pass, so its newest
+            # reduce-scatter stays in flight.
             while len(self._scattering) > (0 if self._uses_nccl else 1):
                 self._average_next()
             if len(self._scattering) + len(self._averaging) > BUCKETS_IN_FLIGHT:

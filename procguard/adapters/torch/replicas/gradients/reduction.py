@@ -6,6 +6,10 @@ the sum over the replicas is the average. A bucket is sent once it and all earli
 ``finish`` sends the rest, with zeros for missing gradients.
 
 In this module, ``number`` is a bucket's index, and ``index`` is a parameter's index within its bucket.
+
+``FiniteCheck`` (in ``nonfinite``) looks for NaN and infinite gradients. When it *defers* the all-reduce, as
+in a retry, no bucket is sent before the pass ends, so that this replica can still send zeros. In contrast, to
+*postpone* is to read the check's results from the GPU only just before the commit.
 """
 
 from __future__ import annotations
@@ -148,6 +152,7 @@ class Reduction:
             self.fail(UsageError(str(error)))
             raise error
         for number, (bucket, missing) in enumerate(zip(self._buckets, self._missing, strict=True)):
+            # The next pass watches the gradient that came last, and one that never came.
             bucket.last = {self._last_arrived.get(number, 0), *sorted(missing)[:1]}
             if missing or self._uncopied[number]:
                 self.use_current_stream(bucket.parameters[0])
@@ -199,6 +204,7 @@ class Reduction:
             self.is_non_participant = not self._manager.is_participating()
             if hasattr(self._manager, "quorum_id"):
                 self._quorum_id = self._manager.quorum_id()
+            # A batch number means that the peers count on this replica's gradients.
             if self.is_non_participant and self._manager.batch_number() is not None:
                 raise ProcGuardError("this replica could not heal, so the average would lack its gradients")
             return contribution_of(self._manager).weight
@@ -255,6 +261,7 @@ class Reduction:
                 extras |= {FLAGS + index: value for index, value in flags.items()}
         bucket = self._buckets[number]
         flat = bucket.tensor_to_reduce(extras)
+        # ``on_lost`` runs if the all-reduce is abandoned, after which it may still write to the bucket.
         average = partial(self._reduce, on_lost=partial(_replace_memory, bucket, bucket.flat, self._stream))
         if self._exchange is None:
             average(flat)
@@ -287,6 +294,7 @@ class Reduction:
             if bucket.may_have_unused(contributed=contributed) and not self._manager.is_rehearsing():
                 wanted["uses", number] = bucket.use_counts()
         expects_exclusion = check is not None and check.expects_exclusion
+        # Dropping unused gradients and rescaling after an exclusion must precede the script's use of them.
         is_urgent = bool(wanted) or not self._can_postpone_sync or expects_exclusion
         if self._measures_order:
             positions = [bucket.extras()[POSITION].real.float() for bucket in self._buckets]
@@ -294,6 +302,7 @@ class Reduction:
         if check is not None and check.exclusion_enabled:
             wanted["flags"] = self._buckets[self._bucket_order[-1]].extras()[FLAGS:]
         if check is not None and self._postpones_finite_check and not results:
+            # This replica had no samples, so there is no result to wait for.
             check.decide_exclusion(None)
         wanted.update(results.items())
         if wanted and is_urgent:

@@ -23,6 +23,8 @@ class StaleGradients:
     def mark(self, parameters: Sequence[torch.Tensor]) -> Collection[torch.Tensor]:
         """Treat new gradients as stale until a commit or a later pass confirms them. Returns their owners."""
         suspects = self._absent
+        # The wrapper passes the same list until layers are frozen or unfrozen. Parameters that are new since
+        # the last commit are suspect too.
         if parameters is not self._known:
             committed = set(map(id, self._known)).difference(map(id, self._absent))
             suspects = [parameter for parameter in parameters if id(parameter) not in committed]

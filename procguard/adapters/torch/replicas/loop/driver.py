@@ -4,6 +4,11 @@ A restarted script runs from its first line, although the job is at a later step
 ``loader.epochs()``, the loop simply starts there. A script that counts epochs from 0 instead gets an empty
 *pass* over the loader for each completed epoch. ``Position`` holds that state, and ``Guesses`` decides how
 the script counts. The driver connects both to the Manager, and ends the loop if a peer has finished.
+
+The values of ``Counting`` are ``FROM_ZERO`` for a script that needs empty passes, ``FROM_JOB`` for one that
+starts at the job's epoch on its own, and ``MANAGED`` for ``loader.epochs()``. The ``on_...`` methods of
+``Guesses`` that are called here only warn of code that a restart would run differently. ``manager.resumed``
+exists from a resume until the first step ends, and undoes what the script's repeated code does to the state.
 """
 
 from __future__ import annotations
@@ -59,6 +64,7 @@ class LoopDriver:
         self._guesses = self._loop.guesses
         self._has_reported_end = False
         self._outer_loops = running_loop_lines()
+        """The loops that were running before the job was joined, and thus do not count its epochs."""
         self._peer_finished = threading.Condition()
 
     def _committed_step(self) -> int:
@@ -135,6 +141,7 @@ class LoopDriver:
         state = self._read_state()
         if (start := loop_start(self._outer_loops)) is None:
             return None
+        # The first run saves its loop's initial value with the training state, for later runs to compare.
         if epoch == 0 and state.loop_start is None:
             state.loop_start = start
         return None if state.loop_start is None else start.epochs_skipped(LoopStart(*state.loop_start), epoch)
@@ -147,6 +154,8 @@ class LoopDriver:
         if position.counting is Counting.UNKNOWN:
             counting = Counting.FROM_JOB
             skipped = None if position.uses_steps else self.epochs_skipped(epoch)
+            # No guess is needed if the loop has skipped exactly the completed epochs. A ``skipped`` of 0
+            # shows that the loop is at its beginning, and None that its variable does not tell.
             if not (position.uses_steps or 0 < epoch == skipped):
                 is_told = requested is not None
                 counting = self._guesses.counting(has_counter, is_told=is_told, is_seen=skipped == 0)
@@ -197,6 +206,7 @@ class LoopDriver:
             self._manager.abandon_step()
 
     def on_step_ended(self, *, committed: bool) -> None:
+        # ``on_commit`` returns True if empty passes could not bring a restarted script back to this step.
         if committed and self._position.on_commit():
             self._guesses.on_irregular_passes()
         if self._manager.loop_state is not None:

@@ -8,6 +8,9 @@ evidence is whether it has read the job's position, whether its registered state
 epoch, and the syntax of its running loops. ``internals.script_statements`` supplies that syntax: for each of
 the script's frames, the statements around the running line, innermost first, and the frame's variables. A
 *pass* is one iteration over the loader.
+
+``LoopDriver.skip_pass`` acts on the answer. With ``FROM_ZERO``, the script gets an empty pass for each
+completed epoch. With ``FROM_JOB``, it gets none.
 """
 
 from __future__ import annotations
@@ -86,6 +89,7 @@ class Guesses:
         counting = Counting.FROM_JOB
         reason = ""
         self._is_seen = is_seen
+        # If the loop is visibly at its beginning, a mere read of the position has not moved it.
         reads = self.reads & {"load_state_dict"} if is_seen else self.reads
         if reads:
             reason = f"The script has used {' and '.join(sorted(reads))} before its loop"
@@ -221,6 +225,7 @@ def loop_start(outside: set[int]) -> LoopStart | None:
             values.append((value, max((operand for operand in operands if type(operand) is int), default=0)))
         elif not isinstance(loop.iter, (ast.List, ast.Tuple)):
             return None
+    # Each pair is a loop's value and bound. Only their change between runs matters, so nested loops add up.
     return LoopStart(*map(sum, zip(*values, strict=True))) if values else None
 
 
@@ -236,6 +241,7 @@ def _hides_loop(loop: ast.For) -> bool:
 
 
 def may_be_epoch_counter(state: Any, epoch: int) -> bool:
+    # A script may save the last completed epoch, or count from 1.
     return any(type(value) is int and abs(value - epoch) <= 1 for value in by_path(state).values())
 
 
@@ -267,6 +273,7 @@ def next_call_is_loop() -> bool:
     caught = [
         ast.unparse(handler.type) for statement in guarded for handler in statement.handlers if handler.type
     ]
+    # A default value for ``next``, or a handler for ``StopIteration``, shows that the end is expected.
     return any(len(call.args) == 2 for call in _calls(loop, "next")) or any(
         "StopIteration" in names for names in caught
     )
@@ -344,6 +351,7 @@ def _compares_position(test: ast.expr, names: Mapping[str, Any]) -> bool:
         return False
     for operand in [test.left, *test.comparators]:
         owner, _, name = ast.unparse(operand).rpartition(".")
+        # ``micro_batches`` identifies an ``ElasticLoader``, which this module cannot import.
         if name == "current_step()" or (
             name == "epoch" and hasattr(_value_of(owner, names), "micro_batches")
         ):

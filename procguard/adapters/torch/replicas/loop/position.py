@@ -85,6 +85,7 @@ class Pass:
     """False if the script may want only one batch, as in ``next(iter(loader))``."""
     commits_at_start: int
     commits_at_last_batch: int = -1
+    """``Position.commits`` at the latest fetch. A higher count shows that the batch's step has committed."""
     abstains: bool = False
     is_overtaken: bool = False
     """Whether a heal had moved the job past ``epoch`` when the last batch was fetched."""
@@ -123,8 +124,11 @@ class Position:
         self.is_in_iteration = False
         self.has_looped = False
         self.has_deferred = False
+        """Whether ``zero_grad`` has ever come too late to start a step. See ``state.begin_step``."""
         self._missed_epochs = 0
+        """The epochs that the job has completed without this script, less the empty passes so far."""
         self._open_loops = 0
+        """The number of running passes and iterations of ``loader.epochs()``."""
         self._peer_finished_at: int | None = None
         self._epoch_start: _EpochStart | None = None
         self._attempt_of_batch: int | None = None
@@ -211,6 +215,8 @@ class Position:
         if last is None or self._serving is None or last is self._serving:
             return False
         needs_empty_passes = not self.is_managed and self.counting is not Counting.FROM_JOB
+        # An empty pass stands for one whole epoch. That fails if the previous pass was a lone ``next()``, or
+        # ended within the epoch that this pass continues.
         return needs_empty_passes and (not last.is_loop or last.epoch == self._serving.epoch)
 
     def on_peer_finished(self, step: int) -> None:
@@ -261,6 +267,8 @@ class Position:
         if current.is_overtaken and role is Role.PARTICIPANT:
             current.abstains = False
             can_catch_up = self.counting in (Counting.MANAGED, Counting.FROM_ZERO)
+            # The script's code for the new epoch has not run, so this step must not commit. The pass ends,
+            # and a second heal undoes what the code between the epochs does to the state.
             if can_catch_up or self.commits > current.commits_at_start:
                 return Effect.CONTRIBUTE, Effect.HEAL_AGAIN
             # This script need not tolerate an epoch without training, so the pass moves to the job's epoch.
@@ -286,6 +294,8 @@ class Position:
         ``epoch`` is None if the script left the pass early.
         """
         self._open_loops -= 1
+        # If the last batch did not commit, only a heal can have advanced the epoch. The pass itself accounts
+        # for one epoch.
         if epoch is not None and (current.is_overtaken or self.commits == current.commits_at_last_batch):
             self._missed_epochs += max(0, epoch - current.epoch - 1)
         return self.after_batch(current) or ((Effect.CONTRIBUTE,) if current.abstains else ())
@@ -310,4 +320,6 @@ class Position:
         if peek is None or peek.in_pass is current:
             return False
         self._peek = None
+        # The step is still open, although it has no batch left or a loop now follows a ``next()``. So the
+        # script has not trained on those batches.
         return peek.attempt == attempt and (has_all_batches or (is_loop and peek.by_next))

@@ -114,6 +114,7 @@ def begin_step(manager: Any) -> None:
     """
     loop = loop_of(manager)
     is_in_step = manager.is_in_step()
+    # This is the ``steps_begun()`` of a step that a fetch has started since the last call, or None.
     attempt = loop.position.on_zero_grad()
     if attempt and is_in_step and attempt == manager.steps_begun():
         return
@@ -126,6 +127,7 @@ def begin_step(manager: Any) -> None:
     elif models.last_step_committed and (manager.use_async_quorum or not models.are_saved_for_backward()):
         begin_step_after_backward(manager)
     else:
+        # From now on, ``begin_step_before_forward`` tries to start steps in time.
         loop.position.on_step_deferred()
 
 
@@ -148,5 +150,7 @@ def begin_step_after_backward(manager: Any) -> None:
     if not (manager.has_healed() and manager.is_participating()):
         return
     members = [(member.replica_id, member.incarnation) for member in manager.members()]
+    # A repeated heal at the same step and with the same members loads the same weights, so the gradients are
+    # valid. Otherwise step 0, in which every attempt heals, could never commit.
     if loop_of(manager).position.on_late_heal(manager.current_step(), members):
         manager.report_error(ProcGuardError("this replica computed its gradients before it healed"))

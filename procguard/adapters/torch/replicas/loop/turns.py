@@ -43,6 +43,7 @@ class OptimizerTurns:
             return
         index = next((i for i, reference in enumerate(self._optimizers) if reference() is optimizer), -1)
         turn = index % DISTINCT_TURNS_MAX
+        # Each replica votes for its turn. A vote in any other position comes from a replica in another turn.
         counts = torch.zeros(DISTINCT_TURNS_MAX, device=device)
         counts[turn] = 1
         manager.allreduce(counts, "sum").wait()
@@ -59,5 +60,6 @@ class OptimizerTurns:
         if manager.has_healed():
             self._healed_at = step
         is_new = self._healed_at is not None and step < self._healed_at + SKIP_TURN_WINDOW_STEPS
+        # Only the replica that healed skips a turn. If all did, they would still be out of phase.
         if is_new and isinstance(manager.errored(), CollectiveMismatch):
             manager.sit_out()

@@ -101,6 +101,7 @@ class ManagerCheckpoints:
         self.outliers = OutlierRuns(self.snapshots.directory.storage)
         self._step_before_restart = 0 if is_only_replica or joined.group_rank else self.snapshots.reached_step
         """The step that this replica had reached, or 0. The first commit shows if a peer still had it."""
+        # If ``procguard-run`` holds the snapshots, it writes one on Ctrl-C. Otherwise this process must.
         if not self.snapshots.outlives_process:
             self.ctrl_c.install()
         script_exit.watch()
@@ -148,8 +149,10 @@ class ManagerCheckpoints:
             self.ctrl_c.step_ended()
             if self._manager.has_peers and not self._membership.group_rank:
                 self._save_if_only_copy()
+            # Report lost steps if the job has continued from an earlier step than this replica had reached.
             report_rollback(self._step_before_restart, self.state.step - 1)
             self._step_before_restart = 0
+        # Ranks notice Ctrl-C at different times, so they vote in order to stop after the same step.
         wants_stop = self.ctrl_c.is_pending and not self._is_single_rank
         if committed and self._is_withholding:
             self.snapshots.withhold(wants_stop=wants_stop)
@@ -198,6 +201,7 @@ class ManagerCheckpoints:
         if not self.is_open:
             return
         self.is_open = False
+        # With None, only an existing snapshot is written.
         step = self.state.step if self._can_save_live_state else None
         atexit.unregister(self._at_exit)
         set_hang_timeout(self, 0.0)

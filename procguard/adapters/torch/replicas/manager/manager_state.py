@@ -1,6 +1,10 @@
 """Checkpoints the user state that is registered with the Manager, such as schedulers and data loaders.
 
 A checkpoint stores these *parts* by name under ``state``, and the counters under ``progress``.
+
+A resume calls ``read_saved`` and ``load``, then ``load_registered`` for each part that the script registers
+later, ``training_begins`` and ``first_step_ended``. ``reader.skeleton`` is the saved state without its
+tensors' data. The data position counts *shares* of ``share_size`` samples (see ``data.batch_order``).
 """
 
 from __future__ import annotations
@@ -183,6 +187,7 @@ class ManagerState:
         if replacement := self._overrides.get(key):
             name, _ = replacement
             return name
+        # The prefix keeps a script's own key, such as "scheduler", from colliding with one of these names.
         return CHECKPOINT_NAMES.get(key, f"registered {key}" if key in CHECKPOINT_NAMES.values() else key)
 
     def _parts(self) -> dict[str, StateFns]:
@@ -234,6 +239,8 @@ class ManagerState:
             if fixed is None:
                 progress |= {"batches_committed": shares, "share_offset": 0}
             else:
+                # With a fixed global batch, the position follows from the step. The offset makes up for
+                # earlier steps of another size.
                 progress["share_offset"] = shares - saved["step"] * fixed.shares
         self._state.load_progress(progress)
         if sampler is not None and samples is not None and samples != self._samples_consumed():

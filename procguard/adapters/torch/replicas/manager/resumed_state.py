@@ -8,6 +8,9 @@ Before the first step, this module restores the weights. It also reverts the cha
 training loop made to the hyperparameters or to the script's additional state (see
 ``Manager.register_state_dict_fn``). It does not reload the whole checkpoint, because the script's setup may
 have changed hyperparameters on purpose.
+
+``loader.epochs()`` calls ``epoch_begins``. For a script that counts epochs from 0, ``LoopDriver`` calls
+``on_loop_restarted`` and ``on_epoch_skipped`` instead. In both cases, ``restore`` comes last.
 """
 
 from __future__ import annotations
@@ -60,8 +63,11 @@ class ResumedState:
         self._parameters = dict(model.named_parameters())
         self._weights = self._digest_weights()
         self._resumed_groups = self._copy_groups()
+        """The optimizers' hyperparameters as the checkpoint had them."""
         self._groups: list[dict[str, Any]] = []
+        """The hyperparameters that ``restore`` sets. If empty, the script's changes are kept."""
         self._registered_state: dict[str, Any] | None = None
+        """The state that ``restore`` loads. None until the script's loop has begun."""
         self._devices: dict[tuple[str, str], torch.device] = {}
         """Where each tensor of ``_registered_state`` was, by its key and path."""
 
@@ -73,6 +79,7 @@ class ResumedState:
             if self._is_mid_epoch:
                 self._groups = self._copy_groups()
             else:
+                # The code at the top of this epoch runs for the first time, so its changes must stay.
                 self._weights = {}
 
     def on_epoch_skipped(self) -> None:

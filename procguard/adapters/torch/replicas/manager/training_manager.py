@@ -2,6 +2,11 @@
 
 It passes the events of each step to ``LoopDriver``, ``Verifier`` and ``ManagerCheckpoints``. The state for a
 snapshot or a heal is captured at the start of a step, so it includes changes made after ``optimizer.step()``.
+
+The base class (``client.manager``) runs the step itself. Here, a ``Round`` is one attempt at a step, and
+``self._round`` is the latest, or None before the first. Its ``formed`` future completes with the quorum. A
+*trial* is a round that commits nothing, such as the test of a quarantined replica.
+``self._machine.is_grouped`` means that the replica has several ranks.
 """
 
 from __future__ import annotations
@@ -120,6 +125,7 @@ class TrainingManager(Manager):
 
     def current_step(self) -> int:
         """See ``Manager.current_step``."""
+        # A script that reads the step probably continues there after a restart, instead of counting from 0.
         loop_of(self).guesses.on_read("current_step")
         return super().current_step()
 
@@ -157,6 +163,7 @@ class TrainingManager(Manager):
         if self._closed or self._joined_with.group_rank:
             return self._was_main
         if self._round is None:
+            # A restarted first replica must not claim the role while a running peer has it.
             has_running_peers = self._catch_up_quorum and peers_of(self._catch_up_quorum)
             return not self.has_peers or (self._is_first_replica and not has_running_peers)
         # A peer that has finished training never sees a newer quorum, but all replicas must agree.
@@ -293,6 +300,8 @@ class TrainingManager(Manager):
     def start_gradient_checks(self, model: nn.Module, outliers: bool | None, audit_every: int | None) -> None:
         """Apply ``check_outliers`` and ``audit_every``. ``prepare`` calls this once the model is wrapped."""
         retries = self._options.max_retries
+        # The checks discard up to ``DISCARDS_MAX`` attempts at a step, which must not exhaust
+        # ``max_retries``.
         may_discard = not self.use_async_quorum and (retries is None or retries >= 2 * DISCARDS_MAX)
         if audit_every and not may_discard:
             raise UsageError(
@@ -407,6 +416,7 @@ class TrainingManager(Manager):
     ) -> None:
         """See ``Manager.start_quorum``. With ``checkpoint_dir``, a requested stop exits the process here."""
         self._check_owner()
+        # The script has left the previous step without ``should_commit``.
         if self.is_in_step():
             loop_of(self).models.on_discard()
         self._driver.before_step()
@@ -456,6 +466,7 @@ class TrainingManager(Manager):
         if self._closed or self._in_forked_child():
             super().shutdown(wait, finished=finished)
             return
+        # The driver ends the loop with a stop request when a peer finishes. That is a completion, not a stop.
         if self.ends_with_peer and leave_reason(finished, StopScope.NONE) is LeaveReason.FINISHED:
             finished = True
         reason = leave_reason(finished, self._machine.stop.scope)

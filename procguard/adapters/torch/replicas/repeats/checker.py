@@ -13,6 +13,10 @@ Some steps cannot be repeated, as when the script loads its own data. If the scr
 unexplained outlier in such a step, the rank fails the step, and the script starts it over.
 
 A healthy step has no additional collective. Any other failure ends the repeats, and the step starts over.
+
+Two kinds of attempt are never repeated, and both set ``_is_trial``: the rehearsal of a joining replica, and
+the *trial* that tests a quarantined one. An outlier is *unexplained* if it is too large for any data to cause
+(see ``norm_history``). A *spare* is a replica that is in the quorum, but has no samples.
 """
 
 from __future__ import annotations
@@ -187,6 +191,7 @@ class GradientChecker:
         """Replay a recording if the quorum repeats step ``number``, or else start a new recording."""
         manager = self._manager
         self._is_trial = current.is_trial or current.is_rehearsal
+        # This class stores ``_known_norms`` in the training state, so any other list was loaded into it.
         if self._state.gradient_norms and self._state.gradient_norms is not self._known_norms:  # a peer's
             self._history = NormHistory()
             self._known_norms = self._state.gradient_norms
@@ -228,6 +233,7 @@ class GradientChecker:
         offer = None
         encoded = None
         self._discards += 1
+        # ``on_step_ended`` sets ``final_generators`` once the first attempt has been discarded.
         if step is not None and step.final_generators is not None and step.batch_number is not None:
             step.results = step.results or [self._read_norms()]
             if self._loop.batches_can_move and step.attempts == 1 and step.results[0] is not None:
@@ -240,6 +246,7 @@ class GradientChecker:
                 factor = step.outlier.factor if step.outlier else 0.0
                 offer = _Offer([*first, step.attempts], step.batch_number, factor, length)
         rows = self._gather(offer)
+        # A rank that cannot repeat the step has sent None.
         if rows is None or not all(map(all, rows)):
             return False
         offers = [[_Offer(*fields) for fields in row] for row in rows]
@@ -285,6 +292,7 @@ class GradientChecker:
         if self._is_repeat:
             self._compare(outlier)
         elif self._is_trial:
+            # Failing the trial keeps a replica that still computes wrong gradients in quarantine.
             if outlier and self._was_blamed:
                 manager.report_error(FloatingPointError(self._describe(outlier)))
         elif manager.errored() is None:
@@ -398,6 +406,7 @@ class GradientChecker:
         # A replica's result is the worst of its ranks' results, field by field.
         results = {i: Result(*map(max, zip(*row, strict=True))) for i, row in enumerate(rows) if all(row)}
         limit = rules.AUDITED if self._is_audited else rules.SIMILAR
+        # The two differ if this rank has computed a peer's samples, which are not comparable with its own.
         if earlier is step.results:
             step.results.append(norms)
         if swap:
@@ -434,6 +443,7 @@ class GradientChecker:
             return
         self._was_blamed = True
         self._blames += 1
+        # The buffers of the first attempt come from the same wrong computation.
         step.final_buffers = []
         self._report.mark_wrong_result()
         host = socket.gethostname()

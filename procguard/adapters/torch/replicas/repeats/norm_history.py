@@ -60,6 +60,9 @@ class NormHistory:
         self._totals: deque[float] = deque(maxlen=WINDOW)
         self._outliers: deque[tuple[float, Norms]] = deque(maxlen=WINDOW)
         self._floor = 0.0
+        """The total norm below which nothing is an outlier (see ``NEGLIGIBLE``). 0 until there is a
+        history.
+        """
 
     def add(self, norms: Norms, outlier: Outlier | None = None) -> None:
         if outlier is not None:
@@ -134,6 +137,7 @@ class RepeatBudget:
 
     def __init__(self) -> None:
         self._credit = 0.0
+        """The repeats that the job can afford. Extreme outliers ignore it, so it can be negative."""
 
     def on_commit(self, *, wasted_attempts: int) -> None:
         credit = self._credit + REPEAT_SHARE - wasted_attempts
@@ -171,6 +175,7 @@ class Rejections:
         """
         if applied_norm < min(norm / (CLIPPED * contributors), UNEXPLAINED * usual_norm):
             return "it was clipped or left out before the update"
+        # A norm of similar size would probably come back in every attempt, and the job would never advance.
         if self._last_norm / EXTREME < norm < self._last_norm * EXTREME:
             return "it recurred after a discarded attempt"
         return (

@@ -122,6 +122,8 @@ class Recorder:
                 found.append((module, name, buffer, content))
                 copies.setdefault(buffer.dtype, []).append((content, buffer.detach()))
             else:
+                # A large buffer is copied only if it has changed since the start, which a constant never
+                # does.
                 identity = _identity(buffer)
                 if identity and (buffer.numel() <= SMALL_ELEMENTS or identity != initial):
                     found.append((module, name, buffer, buffer.detach().clone()))

@@ -6,6 +6,9 @@ replica is blamed only if a *control* shows that other results of the step were 
 ``GradientChecker`` repeats a step that has an unusually large gradient (an *outlier*), or as a routine
 *audit*. A *distance* is the relative difference between the gradient norms of two attempts, from 0 to 1. A
 replica that is *blamed* is considered to have faulty hardware.
+
+The *suspect* is the replica with the largest outlier. In the first repeat, it swaps samples with one peer if
+it can, so ``results[peer]`` compares the peer's result with the suspect's original one.
 """
 
 from __future__ import annotations
@@ -67,6 +70,8 @@ def after_swap(results: Mapping[int, Result], suspect: int, peer: int, limit: fl
         return Decision(Action.COMMIT)
     # A peer that has been wrong since its start does not recognize its own outliers.
     if results[peer].nearest > SIMILAR and not (results[peer].is_outlier or results[peer].has_grown):
+        # The outlier has vanished on the peer, so the suspect was wrong. This attempt can commit if all other
+        # results were reproduced, but not if the suspect has produced another outlier.
         if differing == {peer}:
             return Decision(Action.COMMIT, (suspect,))
         if results[suspect].nearest > SIMILAR and results[suspect].is_outlier:
@@ -84,6 +89,7 @@ def after_repeat(results: Mapping[int, Result], attempts: int, limit: float) -> 
     if unconfirmed and attempts < ATTEMPTS_MAX:
         return Decision(Action.REPEAT)
     failing = differing.keys() | {replica for replica, result in results.items() if result.has_failed_audit}
+    # If most replicas fail audits, the script is a likelier cause than their hardware.
     is_common = limit == AUDITED and len(failing) > max(1, len(results) / 2)
     if differing and is_common and not any(result.is_outlier for result in differing.values()):
         return Decision(Action.COMMIT, is_reproducible=False)  # as with a coin that the script flips

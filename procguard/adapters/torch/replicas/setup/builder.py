@@ -98,10 +98,13 @@ class ReplicaBuilder:
         arguments["pg"].confirms_steps = True
         settings = TrainerSettings.read()
         is_named = arguments.get("job_id") or arguments.get("replica_id")
+        # The nodes of one world use the launcher's lighthouse only to meet, so the Manager would ignore it. A
+        # script that names its replicas or splits the world has peers, so pass the address explicitly.
         if (is_named or self.ranks != settings.group_world_size) and has_rendezvous_lighthouse(settings):
             arguments["lighthouse_addr"] = arguments.get("lighthouse_addr") or str(settings.lighthouse)
         manager = TrainingManager(load_state_dict=load, state_dict=save, **arguments)
         manager.exclude_from_state_check(replica_local_keys)
+        # Unless the user has chosen ``on_nonfinite``, the script may fix NaN gradients before the commit.
         loop_of(manager).script_may_repair = not (self._has_nonfinite_policy or settings.on_nonfinite)
         return manager
 
@@ -160,6 +163,7 @@ class ReplicaBuilder:
         if keeps_order and seed is not None and isinstance(elastic.sampler, ElasticSampler):
             elastic.sampler.follow(seed, partial(DistributedOrder, len(elastic.dataset)))
         elif seed is None and manager.order_seed is not None and dist.is_initialized():
+            # The seed came from each rank's own generator, but all ranks must divide the same order.
             manager.order_seed = all_gather_values(manager.order_seed)[0]
         return elastic
 
@@ -179,6 +183,7 @@ class ReplicaBuilder:
             state.model.model, self.options.check_outliers, self.options.audit_every
         )
         has_healed = manager.catch_up()
+        # ``keep_resumed_state`` must not reload the checkpoint over a peer's newer state.
         self._saved = state if manager.has_checkpoints and not has_healed else None
         return has_healed
 

@@ -30,6 +30,8 @@ def register_parts(
     """
     manager.register_plain_part("model", partial(_load_model, model), partial(_model_state, model))
     parameters = list(model.parameters())
+    # A checkpoint saves the covered parts by parameter name, through ``ModelState``. For any other key, it
+    # saves what the registered function returns, as a heal does for all keys.
     covered = ["model"]
     named = []
     seen = set[int]()
@@ -43,8 +45,10 @@ def register_parts(
             named.append(optimizer)
             seen.update(own)
         elif manager.has_checkpoints and not any(map(is_dtensor, own.values())):
+            # This saves no state. It records the hyperparameters, so that a resume can report edits to them.
             manager.settings.add_optimizer(key, optimizer)
         elif manager.has_checkpoints:
+            # The message gives the index in the script's list, while the keys count from 1.
             raise UsageError(
                 f"optimizer {number - 1} shares sharded parameters with an earlier one, which checkpoint_dir "
                 "cannot save; give each parameter to one optimizer"
@@ -88,6 +92,7 @@ def _load_optimizer(optimizer: Any, parameters: Sequence[torch.Tensor], state: d
     state = dict(state)
     added = state.pop(ADDED_GROUPS_KEY, [])
     missing = len(state.get("param_groups", ())) - len(optimizer.param_groups)
+    # A restarted script has not yet added the groups that the job added during training.
     if 0 < missing <= len(added):
         restore_groups(optimizer, [[parameters[index] for index in group] for group in added[-missing:]])
     load_optimizer_state(optimizer, state)

@@ -125,6 +125,8 @@ def prepare(
             or a running job.
         CheckpointError: all checkpoints in ``checkpoint_dir`` are damaged.
     """
+    # Forward only the keyword options that differ from their defaults, so that the checks see which ones the
+    # caller has set.
     passed = dict(locals())
     defaults = prepare.__kwdefaults__ or {}
     given = {name: passed[name] for name in defaults if passed[name] != defaults[name]}
@@ -152,6 +154,7 @@ def prepare(
         raise UsageError("the models need different batches on the same rank; give them the same parallelism")
     for module in models:
         builder.broadcast(module)
+    # Buffers may differ between replicas, so the comparison of their states leaves them out.
     manager = builder.join(device, *with_plain_values(load, save), ["model.buffers"])
     try:
         whole = models[0] if len(models) == 1 else nn.ModuleList(models)
@@ -172,9 +175,11 @@ def prepare(
         discovered = DiscoveredState(manager, optimizers, managed)
         shared = PreparedStep(manager, [*wrapped.values()], optimizers, sampler, discovered, duplicates)
         committing = _wrap_optimizers(manager, optimizers, schedulers, shared)
+        # ``DEFAULT_PART`` holds the script's ``state_dict`` argument. All other parts so far are ProcGuard's.
         manager.own_parts = set(manager.registered_keys()) - {DEFAULT_PART}
         epoch = None if sampler is None else partial(getattr, sampler, "epoch")
         saved = ModelState(whole, saved_optimizer, builder.all_ranks)
+        # ``saved`` already checkpoints the ``covered`` parts. Mapping them to None prevents a second copy.
         state = ManagerState(saved, sampler, dict.fromkeys(covered))
         builder.start(manager, state, optimizers, sorted(manager.own_parts), epoch)
         builder.keep_resumed_state(manager, optimizers, manager.script_parts)
@@ -236,6 +241,8 @@ def _wrap_optimizers(
     discovered = shared.discovered
     wrapped = []
     for index, (optimizer, (scheduler, interval)) in enumerate(zip(optimizers, schedulers, strict=True)):
+        # ``DiscoveredState`` finds and saves a manual scheduler through its ``optimizer`` attribute. Any
+        # other scheduler is registered here, or by the wrapper that advances it.
         if scheduler is not None and not (interval == "manual" and discovered.acts_on_optimizer(scheduler)):
             manager.settings.add_scheduler(f"the scheduler of optimizer {index}", scheduler)
         wrapped.append(PreparedOptimizer(manager, optimizer, scheduler, interval, shared))

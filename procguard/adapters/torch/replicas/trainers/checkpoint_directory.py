@@ -96,6 +96,8 @@ def _publish(
 
 
 def _replace(source: Path, target: Path) -> None:
+    # A rename cannot replace a directory that has files. Move the old one into the staging directory, with
+    # which it is deleted.
     if source.is_dir():
         with suppress(FileNotFoundError):
             os.replace(target, source.with_name(f"{source.name}.replaced"))

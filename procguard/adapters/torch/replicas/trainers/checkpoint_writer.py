@@ -1,4 +1,8 @@
-"""Has one replica write a framework's own checkpoints, and another replace it if it fails."""
+"""Has one replica write a framework's own checkpoints, and another replace it if it fails.
+
+The writer is the first member of the step's quorum that has not exited (see ``WriterElection``). All replicas
+hold the same state until the next commit, so until then any of them can write in its place.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,9 @@ class CheckpointWriter:
     def clear(self) -> None:
         """Forget the previous step's checkpoints, after a commit."""
         self.requested: set[str] = set()
+        """All paths that were passed to ``save`` since the last commit."""
         self.pending: dict[Any, Callable[[], None]] = {}
+        """The writes that this replica has not run, by path."""
         self._election: WriterElection | None = None
 
     def on_healed(self) -> None:
@@ -79,6 +85,7 @@ class CheckpointWriter:
         again before committing, in case the failure notification arrived in the meantime.
         """
         election = self._election
+        # ``election`` is tested last, because a rank that has none must still join the collective.
         if self.pending and self.is_true_on_all_ranks(bool(election and election.must_write())) and election:
             self._set_replica_rank(0)
             election.has_written = True

@@ -50,6 +50,7 @@ class DuplicateData:
             [own, [-value for value in own]], dtype=torch.float64, device=loop_of(manager).device
         )
         manager.allreduce(extremes, "max").wait()
+        # A fingerprint of 0 means that nothing was recorded, which proves nothing.
         is_same = any(high and high == -low for high, low in extremes.T.tolist())
         if is_same and not self._has_warned and manager.errored() is None and not manager.is_rehearsing():
             self._has_warned = True

@@ -31,6 +31,7 @@ The first steps measure the loop's usual change to the weights outside ``optimiz
 A much larger change after the last step counts as a load.
 """
 NONFINITE_SENTINEL = 1e30
+"""Stands for NaN or infinity in a sketch, because an infinite sketch means "not compared"."""
 AGREEMENT_FRACTION = 0.02
 """A majority must agree within this fraction of the tolerance.
 
@@ -91,6 +92,7 @@ class FinalWeights:
         sketches = torch.full((2, len(named), 3), -math.inf, dtype=torch.float64, device="cpu")
         if named and self._is_unchanged_since_training():
             index = torch.arange(SKETCH_BLOCK_NUMEL, dtype=torch.float64, device="cpu")
+            # Irrational factors give two noise-like vectors that are equal on all replicas, without any RNG.
             phases = torch.stack([index * index * factor % 1 for factor in (0.6180339887, 0.4142135623)])
             basis = (math.sqrt(2) * torch.cos(2 * math.pi * phases)).float()
             own = torch.stack([_sketch(parameter, basis) for parameter in named.values()])
@@ -106,6 +108,7 @@ class FinalWeights:
                 errors.append(name)
             elif spread > 0:
                 rounding.append(name)
+        # Two replicas that differ have no majority.
         if not errors or replicas < 3:
             return Differences(errors, rounding)
         table = sketches.new_full((replicas, len(named), 3), -math.inf)

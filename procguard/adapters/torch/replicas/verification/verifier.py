@@ -4,6 +4,9 @@ To *heal* is to load a peer's state. If a replica's checksum differs soon afterw
 state that a heal does not cover. The replica then fetches the peer's state again, and ``before_load``
 compares the two to name the keys. A harmless difference is only logged. A harmful one is healed, and stops
 the job if it recurs.
+
+A ``Round`` is one attempt at a step. Its ``plan.divergence`` is set if the replicas' checksums differ. There,
+``majority`` names the replicas whose state is the reference, even if they are few, and ``odd`` the others.
 """
 
 from __future__ import annotations
@@ -123,10 +126,12 @@ class Verifier:
                 raise ReplicasDiverged(participant.stop_reason)
         divergence = current.plan.divergence if current.plan else None
         is_suspect = divergence is not None and self._manager.replica_id() in divergence.healing
+        # ``healed_at`` is None in a routine comparison, whose mismatches are healed without this review.
         healed_at = current.state_sum.healed_at if current.state_sum else None
         if not is_suspect or current.state is None or healed_at is None:
             return
         if not self._needs_peer_state(current.state["user"], healed_at, _suspect_source(current)):
+            # "user" holds the registered parts of the fetched state. Without them, the replica keeps its own.
             current.state = current.state | {"user": {}}
 
     def _needs_peer_state(self, peers: Any, healed_at: int, suspicion: str) -> bool:

@@ -5,6 +5,10 @@ An optimizer holds no reference to its schedulers, so they are discovered with `
 That search is slow, so it runs only at the start, when loaded state has no owner yet, and when the learning
 rate changes for no known reason. The script steps these schedulers itself, even after a discarded step. Each
 step therefore begins with a snapshot, to which ``undo`` returns.
+
+In each step, the calls are ``before_step``, ``step_began``, ``before_update`` and ``step_ended``.
+``PreparedStep`` makes the third call, and the Manager the others. A scheduler's ``last_epoch`` counts its
+``step()`` calls, so a change shows that it has stepped.
 """
 
 from __future__ import annotations
@@ -75,6 +79,7 @@ class DiscoveredState:
         self._needs_rollback = False
         self._has_stepped = False
         self._schedules_first = False
+        """Whether the script steps its scheduler before its optimizer, as seen in the first step."""
         self._synced_last_epochs: dict[str, int] = {}
         """Each scheduler's ``last_epoch`` when its state was last loaded or synchronized across replicas."""
         self._unexplained_lr_changes = 0
@@ -106,6 +111,8 @@ class DiscoveredState:
     def before_update(self) -> None:
         """Warn if a scheduler has stepped too late for the state that was captured when the step began."""
         position = self._loop.position
+        # Under ``manager.steps()``, the state is captured at the top of the iteration, so no call is too
+        # late.
         if self._snapshot is None or position.is_in_iteration or not self._has_advanced(self._snapshot):
             return
         self._schedules_first |= not self._has_stepped  # a restarted script repeats such a call
@@ -203,6 +210,7 @@ class DiscoveredState:
         return [group for optimizer in self._optimizers for group in optimizer.param_groups]
 
     def _take_snapshot(self) -> _Snapshot:
+        # Without a scheduler, there is nothing to roll back, and the rate suffices to notice a new one.
         keeps_all = self._schedulers or self._pending_states
         groups = [
             copy_hyperparameters(group) if keeps_all else {"lr": clone_state(group.get("lr"))}
@@ -294,6 +302,7 @@ class DiscoveredState:
             encode(scheduler.state_dict())
         except UnsupportedState as error:
             problem = f"the state of the scheduler {type(scheduler).__name__} cannot be healed: {error}"
+            # A script that registers state of its own may be saving this scheduler there.
             if not self._manager.script_parts():
                 raise UsageError(
                     f"{problem}. Make its state_dict() return plain values, or convert it in the state_dict "

@@ -1,4 +1,9 @@
-"""The model and optimizer wrappers that ``prepare`` returns."""
+"""The model and optimizer wrappers that ``prepare`` returns.
+
+The base classes in ``gradients`` do the averaging and the update. If ``prepare`` has a loader, ``sampler`` is
+its schedule, and fetching a batch starts each step. Otherwise ``sampler`` is None, and the step starts in
+``manager.steps()`` (see ``is_in_iteration``), in ``zero_grad`` or in the forward pass.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +76,7 @@ class PreparedModel(DistributedDataParallel):
         with torch.no_grad():
             for tensor in self._averaged.tensors:
                 if type(tensor) is not nn.Parameter and is_dtensor(tensor):
+                    # ``full_tensor`` below is a collective, so every rank must list the same parameters.
                     gradient = torch.zeros_like(tensor) if tensor.grad is None else tensor.grad
                     if tensor.grad is not None:
                         gradients.append(local(gradient))
@@ -110,6 +116,7 @@ class PreparedModel(DistributedDataParallel):
             begin_step(self._manager)
 
     def _is_accumulating(self) -> bool:
+        # Only the step's last batch is averaged, so the script needs no ``no_sync``.
         if self._sampler is not None and not (self._manager.is_in_step() and self._sampler.has_all_batches):
             return True
         return super()._is_accumulating()
@@ -170,6 +177,7 @@ class PreparedOptimizer(Optimizer):
         With several optimizers, the last one to step commits. The earlier ones return whether they have made
         a provisional update, which a failed commit rolls back.
         """
+        # ``GradScaler.step`` sets ``found_inf``. The scaler must be healed too, so find it on the call stack.
         if "found_inf" in self.__dict__ and (scaler := internals.find_caller(GradScaler, "step")) is not None:
             self._prepared_step.discovered.use_scaler(scaler)
         if self.manager.is_in_step():

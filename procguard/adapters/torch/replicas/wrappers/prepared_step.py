@@ -77,8 +77,10 @@ class PreparedStep:
                 f"optimizer {index} has stepped {UPDATES_MAX} times while another has not, so the step never "
                 "ends; mark the iterations with: for step in manager.steps(n)"
             )
+        # Such a step cannot commit, so its update would only be rolled back.
         if manager.errored() is not None or manager.is_rehearsing():
             return False
+        # A background thread may still be copying the weights of the previous step.
         manager.await_snapshot()
         self._updates.back_up(index)
         update()
