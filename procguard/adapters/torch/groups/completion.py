@@ -101,6 +101,7 @@ class CompletionWatcher:
                 self._abort()
             except Exception:  # noqa: BLE001 # the backend is being discarded anyway
                 _log.debug("aborting a torch backend failed", exc_info=True)
+        # A launch that overlapped with ``close`` may have queued its operation after the final None.
         with self._launching:
             abandoned += filter(None, [self._launched.get() for _ in range(self._launched.qsize())])
         backend_refs = [self._abort]
@@ -109,6 +110,8 @@ class CompletionWatcher:
 
     def _await(self, operation: Operation) -> bool:
         """Wait for an operation and report its result. Return False if the backend was closed first."""
+        # While this rank's GPU still computes the inputs, the peers are not the cause of the wait. So
+        # ``STALL_S`` counts from when the inputs are ready.
         has_ended = self._wait_until(operation, operation.are_inputs_ready)
         stalls_at = time.monotonic() + STALL_S
         has_ended = has_ended or self._wait_until(operation, lambda: time.monotonic() > stalls_at)

@@ -2,6 +2,9 @@
 
 Any thread may call ``abort``, which immediately unblocks ``configure`` and ``TorchWork.wait``. An aborted
 all-reduce never writes to the caller's tensors, unless it was started with ``in_place=True``.
+
+Here, a *rank* is a replica's index in the quorum. The base class, ``FencedGroup``, switches between quorums
+and implements ``abort``. Each quorum has its own backend and pending tasks, in a ``TorchQuorum``.
 """
 
 from __future__ import annotations
@@ -170,6 +173,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             waits = quorum.submit(task)
         else:
             waits = self._submit_checked(quorum, task, _announcement(payload, op, step))
+        # Waiting on the CUDA stream is not enough if the result must still be copied back or divided.
         return TorchWork(
             self, quorum, task.future, waits if is_in_place else waits._replace(stream_wait=None)
         )
@@ -236,6 +240,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         store = dist.HashStore()
         # The ring's timeout is the longest, so that the user sees one of the other timeout errors.
         limit = 2 * max(timeout, timedelta(seconds=quorum.timeout_s))
+        # If any rank has given Gloo its own interface or transport, the tensors must take that route.
         quorum.may_use_ring = not await_ranks(self._ring, config, limit, has_own_route(self._host))
         store.set_timeout(timeout)
         connected = threading.Event()

@@ -55,6 +55,7 @@ class TorchQuorum(GroupQuorum):
         """Serializes backend calls. They can block, so ending the quorum must never take this lock."""
         self._backend: Backend | None = None
         self.may_use_ring = False
+        """Whether ``group`` may send tensors over ProcGuard's TCP ring instead of the backend."""
 
     def attach(self, backend: Backend) -> None:
         """Use this backend from now on, or close it if the quorum has already ended."""

@@ -145,6 +145,8 @@ class RankGroup:
 
     def _wait(self, work: Any) -> None:
         while True:
+            # ``wait`` raises the same type for a timeout as for a failure. Only the error of an operation
+            # that had already ended is certain to be a failure.
             has_ended = work.is_completed()
             try:
                 work.wait(POLL)
