@@ -116,6 +116,7 @@ class Accelerator(accelerate.Accelerator):
         self._gradients = KeptGradients()
         self._manager: TrainingManager | None = None
         self._reducer: PreparedModel
+        """Averages the gradients through its hooks. The script keeps calling its own model."""
         self._writer: CheckpointWriter
         self._is_writer = True
         self._has_ended = False
@@ -330,6 +331,8 @@ class Accelerator(accelerate.Accelerator):
         if sampler.global_batch is None:
             super().backward(loss, **kwargs)
             return
+        # The script does not know that ``global_batch_size`` accumulates, and may clear the gradients after
+        # each batch. Restore them until the step's last batch.
         kept = self._gradients
         self._gradients = KeptGradients()
         kept.restore()
@@ -353,6 +356,7 @@ class Accelerator(accelerate.Accelerator):
         if self.scaler is not None and self.scaler.is_enabled():
             # Reset the GradScaler without changing its scale, so that unscale_() can be called again.
             self.scaler.update(self.scaler.get_scale())
+        # Scripts count steps and save under ``if accelerator.sync_gradients``, which a failed step must skip.
         self.sync_gradients = False
         return False
 
@@ -361,6 +365,7 @@ class Accelerator(accelerate.Accelerator):
 
         If a failure interrupts the all-gather across replicas, the trigger stays set for the next call.
         """
+        # Accelerate's ``check_trigger`` covers this replica's ranks, and clears the trigger.
         is_set = bool(super().check_trigger())
         manager = self._manager
         if manager is None or self._has_ended or manager.should_stop() or not manager.steps_begun():
@@ -395,6 +400,7 @@ class Accelerator(accelerate.Accelerator):
             )
         if unknown := models.not_averaged(self._parameters()):
             raise unknown_parameter_error(unknown[0])
+        # PyTorch's schedulers add "initial_lr" to each parameter group.
         is_scheduled = any(
             "initial_lr" in group
             for optimizer in self._prepared_optimizers
@@ -439,6 +445,7 @@ class Accelerator(accelerate.Accelerator):
         """
         for name, states in (self._pending_states or {}).items():
             for index, part in enumerate(self._stateful_objects()[name][: len(states)]):
+                # None marks a state that is already loaded.
                 if states[index] is not None:
                     part.load_state_dict(states[index])
                     states[index] = None

@@ -27,6 +27,7 @@ def schedule_length(scheduler: Any) -> int | None:
 
 
 def _length_in(state: Mapping[str, Any]) -> int | None:
+    # A ``SequentialLR`` ends when its last scheduler does.
     if (phase := last_phase(state)) is not None:
         start, phase_state = phase
         last = _length_in(phase_state)
@@ -53,6 +54,7 @@ def _first_zero(factor: Callable[[int], float]) -> int | None:
         return factor(count) <= 0 or factor(count + 1) > factor(count)
 
     powers = (1 << bit for bit in range(LENGTH_BITS_MAX))
+    # The first search skips a warmup. The second continues from there, because both share one generator.
     start = next((power for power in powers if not is_past_decay(power)), None)
     stop = next((power for power in powers if is_past_decay(power)), None)
     if start is None or stop is None:

@@ -1,4 +1,10 @@
-"""The training data loader that ``Accelerator.prepare`` returns."""
+"""The training data loader that ``Accelerator.prepare`` returns.
+
+``ElasticLoader`` supplies the batches and the job's epoch. This class tracks the epoch that the script
+believes it is in. It uses three parts of ``loop_of(manager)``, from ``adapters.torch.replicas.loop``:
+``position`` knows whether the script counts with ``manager.steps()``, ``driver`` reads the variable of the
+script's epoch loop, and ``guesses`` only warns here, about loops that a restart would run differently.
+"""
 
 from __future__ import annotations
 
@@ -55,8 +61,10 @@ class TrainLoader:
         self.is_catching_up = False
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
+        """The epoch that the script's next loop over this loader stands for."""
         self._uses_epochs_iterator = False
         self._is_told_epoch = False
+        """Whether ``set_epoch`` has been called, which makes guessing unnecessary."""
         self._has_looped = False
         self._has_loaded_state = False
         self._registered_state: Callable[[], Any] = list
@@ -135,6 +143,8 @@ class TrainLoader:
         sampler = self.elastic.sampler
         if self.elastic.is_streaming:
             raise TypeError("a stream has no length")
+        # A step has ``shares * share_size`` samples. Each replica takes one share, unless the global batch
+        # fixes their number.
         shares = self._replicas if sampler.global_batch is None else sampler.global_batch.shares
         order = sampler.order
         return -(-order.dataset_size // (order.share_size * shares)) * order.batches_per_step
@@ -169,6 +179,8 @@ class TrainLoader:
         if loop.position.uses_steps:
             self._next_epoch = elastic.epoch
         elif loop.driver.can_restart:
+            # The job has peers or checkpoints, so a restart can continue in mid-training. That would reset a
+            # ``zip`` or ``cycle`` around this loader, and repeat the code between two epochs.
             loop.guesses.check_wrappers(self._iterator(), uses_steps=False, has_enumerate=False)
             self._warn_if_rates_changed()
         if not (loop.position.uses_steps or self._uses_epochs_iterator or self._has_loaded_state):
@@ -188,6 +200,8 @@ class TrainLoader:
                 if not self._uses_epochs_iterator:
                     self.is_catching_up = True
                     return
+                # The script's code for the new epoch has not run, so discard this step. The second heal
+                # undoes what the code between the epochs does to the state that was just loaded.
                 accelerator.manager.heal_again(f"the job has moved on to epoch {elastic.epoch}")
             batch = elastic.take()
             accelerator.sync_gradients = elastic.sampler.has_all_batches
@@ -218,6 +232,9 @@ class TrainLoader:
         def has_counter() -> bool:
             return self.epoch > 0 and may_be_epoch_counter(self._registered_state(), self.epoch)
 
+        # ``skipped`` is how much later the loop's variable starts than in the job's first run. It is 0 if the
+        # loop is seen to be at its beginning, and None if the variable does not tell. In both of these cases,
+        # the loader counts from 0, and the other branches only warn if the script may expect otherwise.
         skipped = loop_of(manager).driver.epochs_skipped(self.epoch) if is_first else None
         if skipped and not self._is_told_epoch:
             self._next_epoch = skipped
