@@ -104,6 +104,8 @@ class DDPLikeStrategy(ProcGuardStrategy):
             self._ddp_batches = batches
             batch_size = batches.batch_size
             dataloader = with_sampling(dataloader, batch_sampler=batches)
+            # ``DDPBatches`` has applied the limit. In these options, a float is a fraction of the epoch, and
+            # an int is a number of batches.
             trainer.limit_train_batches = 1.0
             if isinstance(interval, float) and interval < 1:
                 interval = max(1, int(batches.batches_per_rank * interval))
@@ -130,6 +132,8 @@ class DDPLikeStrategy(ProcGuardStrategy):
     def backward(self, closure_loss: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         if self._ddp_batches is not None:
             sampler = self._loaders[0].loader.sampler
+            # Find the batch that was fetched last. If it only fills up the epoch's last step, DDP would not
+            # have trained on it, but the all-reduce still needs its backward pass.
             place = sampler.step_places[-1 - sampler.batches_left]
             if self._ddp_batches.is_padding(sampler.order.batch_index(place)):
                 closure_loss = closure_loss * 0

@@ -43,6 +43,8 @@ class DDPBatches(WholeSteps):
         self.batch_size = 1 if self._is_batched else source.batch_size
         self._drops_batch = not self._is_batched and source.drop_last
         drops_samples = False
+        # ``__iter__`` shuffles and divides as a ``DistributedSampler`` does, so the samplers that it replaces
+        # become plain ranges. A ``_seed`` of None means no shuffling.
         if type(self.sampler) is DistributedSampler:
             self._seed = self.sampler.seed if self.sampler.shuffle else None
             drops_samples = self.sampler.drop_last
@@ -60,6 +62,7 @@ class DDPBatches(WholeSteps):
                 "use more data, a smaller batch size or a higher limit"
             )
         self._rounds = -(-self.batches_per_rank // accumulation) * accumulation
+        """The batches per rank, including the padding, which repeats the last real batch."""
 
     def set_epoch(self, epoch: int) -> None:
         self._epoch = epoch

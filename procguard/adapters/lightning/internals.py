@@ -2,6 +2,10 @@
 
 Lightning expects to restore its progress counters only before training, but a heal happens within a step.
 Each counter is therefore set to the peer's value at the start of the step, plus the local increments since.
+
+``ProcGuardStrategy`` (in ``strategy``) makes the calls. It loads state with ``resume`` before the first
+epoch, and with ``heal`` afterward. Lightning counts each epoch and batch in four stages: ready, started,
+processed and completed.
 """
 
 from __future__ import annotations
@@ -223,6 +227,8 @@ class TrainingLoops:
             or (is_plateau and config_or_callback.interval == "step")
         ):
             return bool(trained)
+        # Training logs this name, but validation may log it too. The monitor then sees whichever value was
+        # logged last, which is safe only if that is always the validation's.
         interval = getattr(trainer, "val_check_interval", None)  # missing if it is a duration
         validates_last = interval == 1.0 and trainer.check_val_every_n_epoch == 1
         if not after_validation and (not validates_last or any(metric.on_epoch for metric in trained)):
@@ -321,6 +327,7 @@ class TrainingLoops:
 
     def load(self, state: dict[str, Any]) -> None:
         """Load the state from a ProcGuard checkpoint or from a peer, without calling epoch start hooks."""
+        # A ProcGuard checkpoint has loaded the weights separately, but Lightning's hooks expect them here.
         if "state_dict" not in state:
             live = self._trainer.strategy.lightning_module_state_dict()
             live.update(state.get(REPLACED_WEIGHTS_KEY, {}))

@@ -32,6 +32,7 @@ class LogDirectories:
         for logger, is_auto_versioned, version in zip(
             self._loggers, self._is_auto_versioned, versions, strict=False
         ):
+            # Before the first commit, even the right directory may hold a stray event file of this process.
             if is_auto_versioned and (version != logger.version or not self.has_committed):
                 directory = logger.log_dir
                 set_version(logger, version)

@@ -40,6 +40,7 @@ class SharedTimers:
         """Keep Lightning from acting on its own clock. Call before each batch."""
         for index, (owner, attribute, _) in enumerate(self._intervals):
             last = getattr(owner, attribute) or inf
+            # A finite value is one that Lightning has written since the last call, when it ran the event.
             if isfinite(last):
                 self._last[index] = last
             setattr(owner, attribute, inf)

@@ -2,6 +2,10 @@
 
 ``optimizer_step`` retries a step that does not commit, with a new quorum and a newly assigned batch, so that
 Lightning's loops, schedulers and loggers count only committed steps.
+
+Fetching a batch starts the step, and may heal. The commit happens at the end of the optimizer's closure, the
+last point before the update. ``self._replica`` builds the Manager and the loader, ``self._loops`` reaches
+into Lightning's private loops, and ``self._writer`` lets one replica write Lightning's own checkpoints.
 """
 
 from __future__ import annotations
@@ -159,6 +163,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._loops = TrainingLoops(trainer)
         self._estimated_total_steps = None
         self._has_started_training = False
+        # The listed keys are healed, but may differ between replicas.
         self._manager = self._replica.join(
             self.root_device,
             self._heal,
@@ -232,11 +237,15 @@ class ProcGuardStrategy(ReplicaStrategy):
         for index, config in enumerate(self.lr_scheduler_configs):
             manager.settings.add_scheduler(f"scheduler {index}", config.scheduler)
         trained = ModelState(self.lightning_module, optimizer, self._replica.all_ranks)
+        # A heal sends the whole state as ``DEFAULT_PART``. A checkpoint saves the model and the optimizer
+        # through ``trained``, so it replaces that part with the rest.
         rest = StateFns(self._resume, lambda: loops.checkpoint_state() | self._logger_state())
         state = ManagerState(trained, self._loaders[0].loader.sampler, {DEFAULT_PART: ("lightning", rest)})
         self._replica.start(
             manager, state, self.optimizers, VERIFIED_STATE_KEYS, lambda: self._loaders[0].loader.epoch
         )
+        # A resumed job that had stopped early must not train further, but a second ``fit`` call asks for
+        # that.
         self._trainer.should_stop |= loops.take_early_stop() and self._is_first_fit
         self._is_first_fit = False
         if loops.resumes_within_epoch:
@@ -322,6 +331,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
         Data remains if fewer replicas took part than expected.
         """
+        # At ``max_steps``, Lightning stops on its own.
         return bool(self._trainer.global_step + 1 == self._lr_schedule_steps != self._trainer.max_steps)
 
     @property
@@ -390,6 +400,8 @@ class ProcGuardStrategy(ReplicaStrategy):
             )
         if loss is None:
             self.model.reduce_gradients()
+        # The script's hooks may repair non-finite gradients. Lightning runs them after the closure, which is
+        # too late for the commit, so run them now.
         is_repairing = loop_of(self.manager).models.await_repair()
         if is_repairing:
             self._loops.run_gradient_hooks(optimizer)
