@@ -61,6 +61,8 @@ class CallbackState:
             if name in state["states"]:
                 callback.load_state_dict(state["states"][name])
         for board, directory in zip(self._tensorboard_callbacks, state["runs"], strict=False):
+            # The callback opens a new writer in ``logging_dir`` when it next logs. Before the first commit,
+            # this process's event files hold no training, so they are removed.
             if board.tb_writer is not None and (board.logging_dir != directory or not self._has_trained):
                 board.tb_writer.close()
                 board.tb_writer = None

@@ -3,6 +3,8 @@
 A replica that *heals* (loads state from a peer) may jump to another epoch, but Trainer keeps its position in
 local loop variables that cannot be updated. Trainer is therefore configured to run all of training as one
 long epoch, and this module derives the real epoch boundaries from ``global_step``.
+
+``Epochs`` is itself the first callback, so it also receives the events that it emits.
 """
 
 from __future__ import annotations
@@ -44,7 +46,9 @@ class Epochs(TrainerCallback):
         self._before_epoch = before_epoch
         self._steps_per_epoch = steps_per_epoch
         self.has_begun = False
+        """Whether training has begun."""
         self._has_ended = False
+        """Whether an epoch has ended, and ``on_epoch_begin`` is still due for the next."""
         self.needs_step_hooks = False
         """Whether the callbacks' ``on_step_begin`` must run again, because the replica healed mid-step."""
         self._skipped = 0
@@ -84,6 +88,7 @@ class Epochs(TrainerCallback):
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._before_epoch()
         if self.position % self._steps_per_epoch:
+            # The loaded state already has the effects of this event, so the trainer prepares to undo them.
             self._trainer.on_epoch_resumed()
 
     def state(self) -> dict[str, Any]:

@@ -43,6 +43,7 @@ class Generations:
         inputs = {}
         for share, batch in zip(shares, batches, strict=True):
             epoch, index = self._order.locate(share)
+            # ``number`` counts the lane's micro-batches. One generation serves ``repeats`` consecutive ones.
             number = epoch * self._order.batches_per_epoch + index
             key = share % layout.lanes, number // layout.repeats
             if share in self._inputs:
@@ -52,6 +53,7 @@ class Generations:
                     batch, number, self._buffers.get(key)
                 )
             buffers[key] = self._buffers[key]
+        # Keep only what this step has used.
         self._buffers = buffers
         self._inputs = inputs
         return self._with_job_tokens(inputs)
@@ -75,6 +77,7 @@ class Generations:
         if not all(TOKENS in batch for batch in inputs.values()):
             return [dict(batch) for batch in inputs.values()]
         layout = self._order.layout
+        # A part is a micro-batch's index within the step. Row 0 sums the tokens, and row 1 counts the lanes.
         parts = [share // layout.lanes % layout.accumulation for share in inputs]
         sums = torch.zeros(2, layout.accumulation, device=self._trainer.args.device)
         if self._schedule.contributes:

@@ -178,12 +178,14 @@ class BaseTrainer(Trainer):
             super()._save_checkpoint(model, trial)
             return
         output_dir = Path(self._get_output_dir(trial))
+        # Trainer records the best checkpoint while it saves, which only one replica does. All need the path.
         if self.state.best_global_step:
             best = output_dir / f"checkpoint-{self.state.best_global_step}"
             is_being_written = self.state.best_global_step == self.state.global_step
             if is_being_written or self._writer.is_true_on_all_ranks(best.exists()):
                 self.state.best_model_checkpoint = str(best)
         checkpoint_path = output_dir / f"checkpoint-{self.state.global_step}"
+        # If all replicas have the same ``output_dir``, one elected replica writes for all.
         if self._writer.is_true_on_all_ranks(not self._totals.directories.differ):
             self._writer.save(checkpoint_path, partial(self._write, model, trial, checkpoint_path))
             return
@@ -265,6 +267,7 @@ def load_progress(trainer: Any, progress: str) -> None:
     """Load the output of ``dump_progress``. Both trainers must have the same callbacks."""
     state, callbacks = json.loads(progress)
     missed_steps = state["global_step"] - trainer.state.global_step
+    # This process has no losses for the missed steps, so they must not count in its averages.
     for name in LOSS_START_STEP_ATTRIBUTES:
         if name in vars(trainer):
             vars(trainer)[name] += missed_steps

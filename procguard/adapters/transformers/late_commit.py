@@ -56,6 +56,7 @@ class LateCommit:
         attempt = self._trainer.manager.steps_begun()
         with torch.enable_grad():
             loss = commit(partial(self._run_hooks, model))
+        # After a retry, Trainer's running loss still includes the discarded attempt, so replace that term.
         if attempt != self._trainer.manager.steps_begun() and loss.isfinite():
             self._trainer.loss_since_log.copy_(earlier_loss + loss)
 

@@ -59,6 +59,7 @@ class TrainerDraws:
         if first > epoch:
             first = 0
             states = self._initial
+        # ``starts`` keeps the generators' states at a recent epoch in the training state, under this key.
         key = f"{seed}-{len(self.source)}-{zlib.crc32(torch.cat(self._initial).numpy()):08x}"
         if self.starts is not None and (found := self.starts.find(key, first, epoch)):
             first, joined_states = found
@@ -118,6 +119,7 @@ class TrainerOrder(CustomOrder):
         if isinstance(self.source, (RandomSampler, WeightedRandomSampler)):
             return False
         batches = [tuple(self._batch(0, index)) for index in range(min(COMPARED_BATCHES, self._batches))]
+        # Batches are dealt to the ranks in turn, so a rank's next batch is ``ranks`` positions later.
         repeated = sum(first == second for first, second in zip(batches, batches[ranks:], strict=False))
         return len(set(batches)) > 1 and 2 * repeated >= len(batches) - ranks > 0
 
@@ -169,6 +171,7 @@ class TorchrunOrder(TrainerOrder):
         self.layout = layout
         self._samples_per_epoch = self.size
         self._shuffles = None if batch_size is None else standard_shuffle(sampler, dataset)
+        """True for a plain shuffle, False for a sequential sampler, and None for any other order."""
         drops_last = getattr(batches, "drop_last", False)
         world_size = layout.world_size
         self._fills_batches = (
@@ -189,6 +192,7 @@ class TorchrunOrder(TrainerOrder):
         return divmod(share // self.layout.lanes, self.steps_per_epoch * self.layout.accumulation)
 
     def samples(self, order: BatchOrder, place: BatchPosition) -> list[int]:
+        # A job that began in ``ElasticLoader``'s order keeps it, or its epoch would repeat and skip samples.
         if not self._follows_torchrun:
             ranks = order.group_rank, order.group_world_size
             order = BatchOrder(

@@ -56,6 +56,7 @@ class JobTotals:
         own = [tokens, flops, self.directories.own_hash, 1.0] if contributes else [0.0] * 4
         manager = trainer.manager
         self._step_counts = loop_of(manager).sum_at_commit(own)
+        # This step has no commit barrier that could carry the sums. The commit waits for this all-reduce.
         if self._step_counts is None:
             self._step_counts = torch.tensor(own, dtype=torch.float64, device=trainer.args.device)
             manager.allreduce(self._step_counts, "sum")

@@ -4,6 +4,10 @@ On the last micro-batch of a step, ``training_step`` blocks until the step commi
 quorum if necessary. Trainer therefore never sees a failed step, and its gradient clipping, optimizer,
 scheduler and callbacks work unchanged. Each retry loads the batches that the new quorum assigns to this
 replica.
+
+A *lane* is the data that one of the launched replicas would have under torchrun (see ``sample_order``). With
+a fixed global batch, the live replicas also train on the lanes of missing ones. ``_generations`` exists only
+for TRL's trainers that generate their own samples. ``BaseTrainer`` (in ``internals``) calls ``on_prepared``.
 """
 
 from __future__ import annotations
@@ -170,6 +174,7 @@ class ProcGuardTrainer(BaseTrainer):
         self._step_losses = []
         self._has_stopped_early = False
         self._late_commit = LateCommit(self)
+        # The listed keys are healed, but may differ between replicas.
         manager = replica.join(
             self.args.device,
             self._heal,
@@ -232,6 +237,8 @@ class ProcGuardTrainer(BaseTrainer):
         self.manager.require_alike(f"trainer: {max_steps} steps")
         counted = self._loader.sampler.order.share_size if data.global_batch_size is None else data.step_size
         batches = max_steps * args.gradient_accumulation_steps
+        # Trainer expects: epochs, updates per epoch, examples, samples in all, total batch size, batches per
+        # epoch, and steps in all.
         return 1, max_steps, data.size(), max_steps * counted, counted, batches, max_steps
 
     @property
@@ -293,6 +300,7 @@ class ProcGuardTrainer(BaseTrainer):
         has_healed = replica.start(
             self.manager, state, [self.optimizer], VERIFIED_STATE_KEYS, lambda: self._loader.epoch
         )
+        # A peer that is still training overrides an early stop in the checkpoint.
         self._has_stopped_early &= not has_healed
         self._data.align_repeats()
 
@@ -374,6 +382,7 @@ class ProcGuardTrainer(BaseTrainer):
     def _commit(self, model: Any, loss: Any, run_hooks: Callable[[], None] | None = None) -> Any:
         """Retry the step until it commits. ``run_hooks`` is given if Trainer has already run them once."""
         while True:
+            # The gradients are non-finite, and the script's hooks may yet repair them. See ``late_commit``.
             if run_hooks is None and loop_of(self.manager).models.await_repair():
                 self._late_commit.postpone(model, partial(self._commit, model, loss))
                 return loss
@@ -420,6 +429,7 @@ class ProcGuardTrainer(BaseTrainer):
         if self._lane_counts:
             num_items_in_batch = self._lane_counts.pop(0)
         del self._remaining_batches[0]
+        # ``get_batch_samples`` has only peeked at the batches. This marks one as consumed.
         self._loader.take()
         if skips:
             return torch.zeros((), device=self.args.device)
@@ -433,6 +443,8 @@ class ProcGuardTrainer(BaseTrainer):
             if num_items_in_batch is None or not (self._has_fixed_batch and self._batches.weight):
                 return super().training_step(model, inputs, num_items_in_batch)
             # Give the loss the counts that it has when all replicas are alive.
+            # ``weight`` is this replica's fraction of the step, so the factor is then 1. It multiplies both
+            # the divisor and the loss, which also suits a model that ignores the divisor. See ``loss_scale``.
             factor = 1 / (self._batches.weight * self._replicas_with_samples)
             is_one_world = self._matches_torchrun and self.args.average_tokens_across_devices
             replicas = self._replicas_with_samples if is_one_world else 1

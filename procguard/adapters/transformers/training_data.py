@@ -3,6 +3,9 @@
 It chooses the sample order (see ``sample_order``) and the global batch size, and converts between Trainer's
 steps and epochs and the Manager's data position. That position counts *shares*: the samples of one replica in
 one step, or in one micro-batch if the global batch is fixed.
+
+A *lane* is the data that one of the launched replicas would have under torchrun. A *generating* trainer, such
+as TRL's ``GRPOTrainer``, repeats each batch of prompts, and keeps its completions between the repetitions.
 """
 
 from __future__ import annotations
@@ -64,6 +67,8 @@ class TrainingData:
         accumulation = self._args.gradient_accumulation_steps
         ranks = replica.parallelism.data_ranks
         global_size = replica.options.global_batch_size
+        # Without this option, each rank divides its loss by its own token count in the step. A lane's batches
+        # must then stay on one replica.
         keeps_lanes = not self._args.average_tokens_across_devices
         layout = Layout(replicas, ranks, accumulation, trainer.accelerator.even_batches, keeps_lanes)
         is_fixed = matches_torchrun and global_size is None
@@ -105,6 +110,7 @@ class TrainingData:
             if option_seed is None and self._args.data_seed is None and self._manager.syncs_at_start:
                 seed = torch.initial_seed() % SEED_MODULUS  # as in Accelerate; usually it is ``args.seed``
                 seed = all_gather_values(seed)[0] if replica.ranks > 1 else seed
+            # Accelerate shuffles with ``seed + epoch``, as a ``DistributedSampler`` does.
             sampler.follow(seed, partial(DistributedOrder, sampler.order.dataset_size))
         self.global_batch_size: int | None = global_size
         self.step_size: int = global_size or sampler.order.share_size * replicas
@@ -177,6 +183,7 @@ class TrainingData:
         shares = (epoch * self.size() + steps * self.step_size) // sampler.order.share_size
         progress = {"step": step, "batches_committed": shares}
         if sampler.global_batch is not None:
+            # With a fixed global batch, the position is derived from the step and this offset.
             offset = shares - step * sampler.global_batch.shares
             progress |= {"batches_committed": step * self._replicas, "share_offset": offset}
         seed = self._manager.order_seed
