@@ -10,6 +10,9 @@ This class owns the lifecycle of the guard's components. Startup and recovery ru
 ``run`` returns when the guard is told to stop, when recovery fails permanently, or when all workers have
 exited and none will restart. A guard that has no workers, or that has workers on other machines, runs until
 it is stopped.
+
+``recovery.handler`` restarts workers, and ``event_router`` brings it the failures that the monitor, the
+adapter and the remote agents (``Launchers``) report.
 """
 
 from __future__ import annotations

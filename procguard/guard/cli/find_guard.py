@@ -92,6 +92,7 @@ def _find_by_config(config: Path) -> Path:
     guards = [guard for guard in running_guards(guard_folders()) if guard.config == real_path]
     if guards and (guard := _select_by_state_file(guards, config)):
         return Path(guard.socket)
+    # A guard may be missing from this user's registry, so also try the socket paths of its state file.
     places = candidate_socket_paths(configured_state_file(config), guard_folders())
     for socket_path in places:
         if is_listening(socket_path):
@@ -120,6 +121,7 @@ def _select_by_state_file(guards: Sequence[Entry], config: Path) -> Entry | None
     for guard in guards:
         if guard.state_file == state_file:
             return guard
+    # If no environment variable explains the other state file, the file was edited after the guard started.
     return guards[0] if len(guards) == 1 and not ConfigLoader(config).state_file_varies() else None
 
 

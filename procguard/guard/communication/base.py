@@ -166,7 +166,7 @@ class CommunicationAdapter(ABC):
 class CheckpointAdapter(ABC):
     """Hooks that run during recovery, for example to save and restore worker state.
 
-    Hooks run on the recovery thread, while other workers may be running. An exception is logged, and recovery
+    Hooks run on their own thread, while other workers may be running. An exception is logged, and recovery
     continues. A hook that blocks delays recovery for at most ``recovery_timeout``.
     """
 

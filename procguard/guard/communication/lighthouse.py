@@ -285,6 +285,7 @@ class LighthouseAdapter(CommunicationAdapter):
         while not self._closing:
             now = time.monotonic()
             if now >= request_at:
+                # The lighthouse has not answered, which must not make the workers look hung.
                 if now - observer.unanswered_since >= POLL_INTERVAL_S / 2:
                     self._report_heartbeats(*self._workers_assumed_healthy())
                 observer.send(SnapshotRequest(self._job_id))
@@ -338,6 +339,8 @@ class LighthouseAdapter(CommunicationAdapter):
         if job is None or job.quorum is None:
             return
         for member in job.members:
+            # A quorum that is older than the member's current state may list an earlier process of the
+            # replica.
             if member.replica_id in job.quorum.replica_ids and member.in_state_s >= job.quorum.age_s:
                 self._joined_quorum[member.replica_id] = member.incarnation, job.quorum.quorum_id
 
@@ -393,6 +396,8 @@ class LighthouseAdapter(CommunicationAdapter):
             self._last_ended_incarnation[notice.replica_id] = notice.incarnation
             if notify and notice.cause.kind not in PROCESS_EXIT_CAUSES:
                 worker_ids = self._workers_of(notice.replica_id)
+                # With several workers per replica, the first rank's PID would not match the others, and the
+                # guard would ignore their failures.
                 process = self._process_of(notice) if len(worker_ids) == 1 else UNKNOWN_PROCESS
                 failures += [
                     WorkerFailure(worker_id, str(notice.cause), process.pid, process.host)

@@ -308,6 +308,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
                 self._legacy_workers.add(sender_id)
                 _log.warning("%s", reply.text)
         if reply is not None:
+            # The level tells which protocol features the worker's release knows, so that it can decode the
+            # reply.
             level = message.capability_level if isinstance(message, Hello) else 0
             transport.send(frame.peer, GUARD.encode(reply, level))
         if sender_id is not None:

@@ -53,6 +53,7 @@ class ControlClient:
                 answer = self._exchange(line)
             except ConnectionError:
                 self.close()
+                # Only a reused connection can be stale. A command that changes state may already have run.
                 if not kept or verb not in READ_ONLY_VERBS:
                     raise
                 answer = self._exchange(line)

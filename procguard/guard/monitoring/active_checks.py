@@ -119,6 +119,7 @@ class UrlCheck:
         """Record a result and return whether it succeeded, or None for a stale or unsent request."""
         if event.number != self.number or not self._request_in_flight:
             return None
+        # There is no deadline if the request was never sent, or was already counted as a timeout.
         counted = self._deadline is not None
         self._request_in_flight = False
         self.stuck = False

@@ -6,6 +6,9 @@ the loop.
 
 The monitor itself can stall, for example when the machine is suspended or overloaded. It then handles its
 pending messages and restarts all timeouts, so that it does not mistake healthy workers for hung ones.
+
+This class owns the threads and sockets. ``MonitoredWorkers`` holds each worker's state, and applies the
+``rules``. Other threads reach it through the ``Inbox``, which is read after each iteration of the loop.
 """
 
 from __future__ import annotations
@@ -262,6 +265,8 @@ class ProcessMonitor:
         if worker_id not in self._workers:
             return False
         self._inbox.heartbeat(worker_id)
+        # Only the first heartbeat creates a deadline. Later ones postpone it, and can wait for the next
+        # wake-up.
         if worker_id not in self._workers.with_heartbeat_timer:
             self._wake()
         return True

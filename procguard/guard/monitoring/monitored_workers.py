@@ -151,6 +151,7 @@ class MonitoredWorkers:
                 checked = validate_config(worker_id, config)
                 rules = self._settings.rules(checked)
                 if known is None or checked != known.config:
+                    # New rules need a new state machine, which takes over the running process.
                     process = known.process() if known is not None else None
                     self._forget(worker_id)
                     self._workers[worker_id] = WatchedWorker(checked)
@@ -243,6 +244,7 @@ class MonitoredWorkers:
         for pid in halted:
             worker_id = self._reporters.pop(pid)
             if worker_id in self._workers:
+                # An empty report ends the process's pause, which would suspend the timeout indefinitely.
                 self._step(worker_id, Reported(pid, Report(pid, is_state=True)), now)
 
     def _read_inbox(self) -> None:

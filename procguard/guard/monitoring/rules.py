@@ -130,6 +130,8 @@ class WorkerHealth:
             case Heartbeat():
                 return self._heartbeat(now)
             case Reported(pid, report) if self._alive and report.state is not None:
+                # A report can begin or end a pause. With ``is_state``, it carries only that state, not
+                # progress.
                 self._watchdog.step(report.state, now, pid)
                 if not report.is_state:
                     self._watchdog.step(Signal.PROGRESS, now)
@@ -175,8 +177,10 @@ class WorkerHealth:
         self._stopped = False
         self._ready = False
         self._notifies = False
+        """Whether the process uses ``sd_notify``, and may therefore still send ``READY=1``."""
         self._stopping_since = None
         self._watchdog = Watchdog(-math.inf)
+        """The heartbeat timer. ``ARM`` starts it, while ``PROGRESS`` only restarts it if it is running."""
         self._heartbeat_timeout_s = rules.heartbeat_timeout_s
         self._start_until = (now or 0.0) + rules.start_period_s
         self._start_period_handled = False

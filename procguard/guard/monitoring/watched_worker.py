@@ -105,6 +105,8 @@ class WatchedWorker:
             ),
             None,
         )
+        # Store a sample only when the newest one is a whole window old. One of the two kept samples is then
+        # always old enough, however frequent the queries are.
         if not self._measurements or before is self._measurements[-1]:
             self._measurements.append(_Measurement(now, usage))
         if before is None:

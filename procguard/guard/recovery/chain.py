@@ -23,6 +23,13 @@ Otherwise a guard crash could leave a task on two workers. The rest of a recover
 The methods change the guard's state by passing a function, usually named ``change``, from the old
 ``Document`` to the new one. ``update_anyway`` applies it even if the result cannot be written, and
 ``update_if_saved`` does not. A worker that is *left out* is not restarted.
+
+A worker's *record* is its entry in the ``Document``, and its *view* combines that with its process state.
+``left_out`` holds the reason why the worker is not restarted. ``failed_permanently`` means any reason except
+that it has finished, and ``exhausted`` narrows that to its restart limit.
+
+A restart's backoff delay does not block the recovery. The process manager accepts the start together with
+its delay, and runs it on its own timer. Until then, the record's ``start_due`` holds the time.
 """
 
 from __future__ import annotations
@@ -163,6 +170,7 @@ class Chain:
             self._set_recovery(replace(recovery, at=recovery.steps.index(Step.RESTART)))
         while True:
             recovery = self._current_recovery()
+            # Only a recovery that stops all workers becomes hopeless, at a restart limit or its last attempt.
             if recovery.hopeless:
                 return self._give_up(recovery, recovery.hopeless)
             if recovery.step is None:
@@ -332,9 +340,12 @@ class Chain:
             )
             decided = _apply_restart_decision(document, decision)
             starting = [worker_id for worker_id in dead if worker_id in decision.start_times]
+            # *Orphans* are tasks that have lost their worker. They go to the workers that start now.
             return self._desired.with_orphans(decided, starting) if reassign_tasks else decided
 
         try:
+            # ``with_orphans`` returns the same document if it assigns nothing. So this tests whether any task
+            # may move, in which case the change must be saved to take effect.
             if (
                 self._current_recovery().reassign
                 or self._desired.with_orphans(document, dead) is not document
@@ -355,6 +366,7 @@ class Chain:
         def change(document: Document) -> Document:
             recovery = document.recovery
             assert recovery is not None
+            # Keep a ``start_due`` that is still in the future, so that a restarted guard honors the delay.
             records = document.workers
             changed = {
                 worker_id: replace(records[worker_id], start_due=None)
@@ -512,6 +524,8 @@ def _with_new_recovery(
 ) -> Document:
     changed = {}
     for worker_id, view in views.items():
+        # ``wanted`` is None if no start or stop was ever recorded. Such a worker has ``should_run`` only
+        # while it is alive or scheduled, so mark it as wanted before the recovery stops it.
         if view.should_run or (worker_id in recovery.failed and view.wanted is None):
             record = document.workers.get(worker_id, WorkerRecord())
             changed[worker_id] = replace(record, wanted=True)

@@ -9,6 +9,11 @@ lock, that the worker is still wanted.
 A *task* is a unit of work that belongs to one worker at a time, initially as configured. A task becomes
 *orphaned* if its worker is removed from the configuration, or if its worker fails and no other worker can
 take the task. Orphaned tasks go to the next worker that starts (see ``tasks.assign_orphans``).
+
+In a ``WorkerRecord``, ``wanted`` is None until a start or stop has been recorded. ``start_due`` is the time
+of a pending start, and ``left_out`` the reason why the worker is not restarted, which may be that it has
+finished. A *view* combines the record with the process state. ``update_anyway`` applies a change even if it
+cannot be saved.
 """
 
 from __future__ import annotations
@@ -169,6 +174,7 @@ class DesiredState:
 
         self.start_queue.add(due, now + self._dependency_timeout_s, failed)
         self.start_queue.advance()
+        # A start that is delayed or still queued stays pending, so that a restarted guard completes it.
         self.clear_start_due(
             [
                 worker_id

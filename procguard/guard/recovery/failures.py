@@ -168,6 +168,8 @@ class FailureQueue:
                     continue
                 if worker_id in self._start_queue or self.replacing[worker_id]:
                     continue  # the worker is already being restarted
+                # A live worker with the reported PID is hung. With another PID, it has already been
+                # restarted.
                 if not view.is_alive or current_pids.get(worker_id) == pid:
                     why = report.hung.get(worker_id)
                     stop = Stop(StopReason.RECOVERY) if why is None else Stop(StopReason.WATCHDOG, why)

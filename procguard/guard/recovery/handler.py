@@ -11,6 +11,10 @@ If a guard is killed, its workers can keep running. The next guard *adopts* them
 
 Start all workers through this module, because it assigns their tasks (units of work). Do not call blocking
 methods from a ``ProcessManager`` callback.
+
+``Chain`` runs the steps of a recovery, ``DesiredState`` records which workers should run, and its
+``start_queue`` holds the workers that wait for their ``depends_on``. There is no dedicated recovery thread:
+whichever thread holds the lock recovers all queued failures.
 """
 
 from __future__ import annotations
@@ -117,6 +121,9 @@ class FailureHandler:
         )
         self._failures = FailureQueue(self._workers, self._desired.start_queue)
         self._waiting_threads: set[int] = set()
+        """The threads that wait for the recovery lock. For them, a recovery stops waiting for
+        dependencies.
+        """
         self._chain = Chain(
             self._state,
             self._workers,
@@ -273,6 +280,7 @@ class FailureHandler:
             return RecoveryOutcome(OutcomeKind.JOINED, tuple(report.pids))
         if report.outcome is None:
             with self._hold_recovery_lock():
+                # The previous holder of the lock may have handled this report too.
                 if report.outcome is None:
                     self._recover()
         assert report.outcome is not None, "a report that no recovery has answered"
@@ -447,6 +455,7 @@ class FailureHandler:
         queue.call_soon(finish)
         with self._hold_recovery_lock():
             queue.run_scheduled_calls()
+            # Wait for these starts at the end of the block, even if another thread has queued them.
             queue.mark_added(worker_ids)
         started.result()
 
@@ -487,6 +496,7 @@ class FailureHandler:
         with self._lock:
             is_first = not self._reconnected
             self._reconnected.add(worker_id)
+        # One waiting thread serves all workers that reconnect before it gets the lock.
         if is_first:
             self._in_background(self.bring_back)
 

@@ -145,6 +145,7 @@ class Reload:
         _log.warning("Resuming a reload that the previous guard did not finish")
         now = time.monotonic()
         records = self._state.document.workers
+        # The reload has recorded a pending start for each worker that it had yet to restart or start.
         due = [
             worker_id
             for worker_id, record in records.items()
@@ -160,6 +161,8 @@ class Reload:
     def _diff_configs(
         self, after: Mapping[str, WorkerConfig], treat_as_outdated: Collection[str] = ()
     ) -> WorkerChanges:
+        # *Strangers* are workers that an earlier guard left running, and that this configuration lacks.
+        # Adding them to the old settings makes the diff stop them.
         self._configs.update(self._manager.adopt_strangers())
         statuses = self._manager.statuses()
         return diff_workers(

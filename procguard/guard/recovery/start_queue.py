@@ -139,6 +139,7 @@ class StartQueue:
     def _start_or_skip(self, worker_id: str, views: Mapping[str, plan.WorkerView]) -> None:
         pending = self._pending.pop(worker_id)
         awaited = self._awaited.pop(worker_id, set())
+        # The queued dependents have now waited for this worker, so its permanent failure will skip them.
         for dependent, other in self._pending.items():
             if worker_id in other.dependencies:
                 self._awaited[dependent].add(worker_id)
@@ -188,6 +189,7 @@ class StartQueue:
         for name in pending.dependencies:
             if (view := views.get(name)) is None:
                 continue
+            # A recovery will restart such a dependency, so the wait continues.
             crashed_while_starting = name in seen and view.state is WorkerState.FAILED
             if view.state in _STARTING or (crashed_while_starting and view.should_run):
                 expires = max(view.start_due or now, now) + self._workers.start_period(name)

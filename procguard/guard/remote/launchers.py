@@ -100,6 +100,7 @@ class Launchers:
         self._clock = clock
         self._wall_clock = wall_clock
         self.epoch = int(wall_clock() * 1000)
+        """Identifies this run of the guard. A launcher that sends another epoch must register again."""
         self._lock = threading.RLock()
         self._sessions: dict[str, RemoteSession] = {}
         self._configs: dict[str, WorkerConfig] = {}
@@ -398,6 +399,8 @@ class Launchers:
             self._loop.call_at("silence", self._next_check_at, self._check_timeouts)
 
     def _reaches_any_worker(self, now: float) -> bool:
+        # After a network outage, the launchers time out one after another. Those that are about to time out
+        # must not count as reachable.
         recently = now - self._timeout_s / 2
         return self._has_local() or any(session.heard_at > recently for session in self._sessions.values())
 

@@ -86,12 +86,15 @@ class LogCopy:
         self._finish_rotation()
         new = memoryview(content)[max(0, self._end() - offset) :]
         if offset > self._end():
+            # Shift the file's start so that it ends at ``offset``, and make ``offset`` the lowest readable
+            # byte.
             self._save_position(Position(offset - size_of(self._path), offset))
         if new:
             with opened(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT) as descriptor:
                 while new:
                     new = new[os.write(descriptor, new) :]
         if size_of(self._path) > self._bytes_max:
+            # Record the rotation and the file's size first, so that a restarted guard can finish it.
             self._save_position(self._position._replace(stage=Stage.MOVING, cut=size_of(self._path)))
             self._finish_rotation()
 

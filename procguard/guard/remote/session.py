@@ -166,6 +166,7 @@ class RemoteSession:
                 effects += self._on_event(event)
         if not heartbeat.events and not self._process_announced:
             effects += self._adopt_process(heartbeat.worker)
+        # Heartbeats use two connections, so an older status can arrive last. Number 0 means unnumbered.
         is_late = 0 < heartbeat.worker.number < self.worker.number
         effects += self._on_report(self.worker if is_late else heartbeat.worker, now)
         for result in heartbeat.results:

@@ -295,6 +295,7 @@ class LauncherCore:
 
     def _on_launcher_started(self, event: LauncherStarted, now: float) -> None:
         record = self.record
+        # Starts and stops are safe to repeat. A signal may already have been sent, so it fails instead.
         signals = [command for command in record.pending if command.verb is CommandVerb.SIGNAL]
         results = [
             CommandResult(number=signal.number, ok=False, error=SIGNAL_INTERRUPTED_ERROR)
@@ -380,6 +381,7 @@ class LauncherCore:
         self._last_response_at = now
         self.events = tuple([event for event in self.events if event.seq > answer.event_seq])
         if heartbeat.results:
+            # Any response confirms the results that its heartbeat carried.
             confirmed = {result.number for result in heartbeat.results}
             self._update_record(results=tuple([r for r in self.record.results if r.number not in confirmed]))
         for command in sorted(answer.commands, key=lambda pending: pending.number):

@@ -448,6 +448,7 @@ class Launcher:
             is_last = self._shutting_down.wait(pause_s)
             guard = self._core.guard
             pause_s = RETRY_S
+            # ``guard`` is the response to the latest registration. Each new one says where to resume.
             if guard is not None and guard is not known:
                 self._sender.resume_from(guard.log_ends)
             known = guard
