@@ -235,6 +235,7 @@ class Lifecycle:
     def _step(self, event: Event, now: float) -> Iterator[Effect]:
         if isinstance(event, StopRequested):
             self._queue.append(event)
+            # Kill now, because this request may be queued behind a start that waits for the running stop.
             if event.force and self._pending_stop_ids and not self._killed:
                 yield from self._kill(now)
         elif isinstance(event, StartRequested):
@@ -359,6 +360,7 @@ class Lifecycle:
 
     def _deadline_passed(self, now: float) -> Iterator[Effect]:
         if self.stage is Stage.WAITING:
+            # ID 0 means that no caller waits: the request was answered when the start was scheduled.
             yield from self._start(StartRequested(command=0), now)
         elif not self._killed:
             if self._main_process_running and self._stop_cause is not None:

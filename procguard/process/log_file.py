@@ -14,6 +14,10 @@ truncated, which can lose a few microseconds of output.
 
 A *log offset* counts from the first byte ever written, so it stays valid across rotations. A *run* is one
 execution of the worker; successive runs append to the same file.
+
+A ``Position`` (see ``log_position``) is saved at each stage: ``MARKING`` before step 2, ``MARKED`` after it,
+and ``MOVING`` after step 3, until the backup has its final name. Its ``cut`` is nonzero only in a rotation
+without a backup. A *detached* file is one that was deleted or renamed while the worker still writes to it.
 """
 
 from __future__ import annotations
@@ -146,6 +150,7 @@ class LogFile:
         with self._lock, opened(self.path, os.O_RDWR) as source:
             self._refresh_position()
             size = os.fstat(source).st_size
+            # The kernel collapses only whole blocks, and rejects a range that reaches the end of the file.
             whole_block_bytes = (size - 1) // BLOCK_BYTES * BLOCK_BYTES
             if keep and whole_block_bytes > 0:
                 with opened(self._temp_backup_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as target:
@@ -157,6 +162,7 @@ class LogFile:
             elif not keep and size >= BLOCK_BYTES:
                 self._write_marker(source, size // BLOCK_BYTES * BLOCK_BYTES)
                 self._cut_without_backup(source)
+            # Otherwise, this cut would look like a truncation by another program.
             self._last_observed_size = 0
             self._handle_external_changes()
 

@@ -200,6 +200,7 @@ def spawn(
     except (OSError, ValueError) as error:
         kind = OutOfResources if getattr(error, "errno", None) in _EXHAUSTION else UsageError
         raise kind(f"{worker_id}: {_spawn_error_message(command, working_dir, environment, error)}") from None
+    # The supervisor has raised its own limit on open files, which the worker should not inherit.
     restore_limit(popen.pid)
     try:
         stat = proc.find_stat(popen.pid)
@@ -223,6 +224,7 @@ def environment_of(
         token: A unique ID, appended to ``PROCGUARD_START``, that identifies the process's descendants.
     """
     kept = {name: value for name, value in inherited.items() if name not in GUARDS_OWN_VARIABLES}
+    # Keep the tokens of any supervisors above this one, so that they find these processes too.
     above = inherited.get(PROCESS_TAGS_VARIABLE, "")
     tokens = f"{above}:{token}" if above else token
     return {**DEFAULT_VARIABLES, **kept, **own, **added, PROCESS_TAGS_VARIABLE: tokens}

@@ -60,6 +60,7 @@ def stop_signals(
     finally:
         for number, earlier in before.items():
             signal.signal(number, earlier)
+        # 0 is not a signal number, and ends the dispatcher.
         received.put(0)
         dispatcher.join()
 

@@ -161,6 +161,8 @@ class Worker:
             return
         name = self.config.log_file
         if name and is_stream(name):
+            # A pipe or device could block the worker. It writes to the default file, which is forwarded
+            # there.
             self._stream = Path(name)
             name = None
         self.log_file = Path(name or self._context.logs / f"{self.config.worker_id}.log")
@@ -392,10 +394,13 @@ class Worker:
             token = records.new_token(self._name)
             now = time.time()
             ending = config.model_dump(mode="json", include=_STOP_SETTINGS, exclude_defaults=True)
+            # Write the record first, so that a guard that dies during the spawn leaves a trace of the
+            # process.
             intent = Record(self._name, token, proc.boot_id(), self._config_hash, now, ending=ending)
             records.write(intent)
             undo.callback(records.remove, self._name)
             if config.on_supervisor_death == "kill":
+                # The *reaper* is a separate process that kills the token's carriers if the guard dies.
                 self._context.reaper.add(token)
             process = spawn(
                 self._name,
@@ -462,6 +467,7 @@ class Worker:
         self._orphan_count -= len(self._resource_trackers)
         self._resource_trackers = set()
         self._kill_trackers_at = inf
+        # A timer replaces the earlier one with the same key, so ``inf`` cancels it.
         self._context.loop.call_at((self, "trackers"), inf, self._kill_orphans)
         if self._orphan_count:
             has_daemonized = (

@@ -80,9 +80,11 @@ class OpenLog:
             self._size_when_detached = self.delivered
         if status.st_size < self.delivered:  # another program truncated the file
             self.delivered = self._size_when_detached = 0
+        # A file without links was deleted, so nothing in it needs to be kept.
         keep = self._size_when_detached if status.st_nlink else 0
         self._copy()
         if keep == 0:
+            # The kernel collapses only whole blocks, and rejects a range that reaches the end of the file.
             blocks = (self.delivered - 1) // BLOCK_BYTES * BLOCK_BYTES
             if blocks > 0 and collapse_range(self._fd, 0, blocks):
                 self.delivered -= blocks
