@@ -280,6 +280,7 @@ def _value_errors(source: Mapping[str, _Setting]) -> Iterator[str]:
         for details in error.errors(include_url=False):
             if details["loc"] == ("webhook_url",):  # even an invalid URL can contain a secret
                 details["input"] = "..."
+            # "relations" is the error of `_check_conflicts`. Another source may still resolve a conflict.
             if details["type"] != "relations":
                 yield str(from_pydantic_error(details, LighthouseConfig, locate))
 

@@ -235,4 +235,5 @@ def parse_worker(worker_id: str, config: WorkerConfig | Mapping[str, Any]) -> Wo
         raise UsageError("\n".join(f"{worker_id}: {problem}" for problem in problems))
     for key, phrase in worker_warnings(entry):
         _log.warning("%s: %s %s", worker_id, key, phrase)
+    # The second call checks that a worker_id in the mapping matches the argument.
     return parse_worker(worker_id, found)
