@@ -71,6 +71,7 @@ def _check_timestamps(
     the notification. The lighthouse also records when training resumed and when the failed replica healed.
     Neither time may be earlier than the corresponding time in the replicas' logs.
     """
+    # The lighthouse measured the age between request and response, so the time is only known as a range.
     earliest = final_snapshot.requested_at - reported.age_s - TIMESTAMP_TOLERANCE_S
     latest = final_snapshot.answered_at - reported.age_s + TIMESTAMP_TOLERANCE_S
     found = []

@@ -241,6 +241,7 @@ class RunHistory:
     def _on_step_outside_incident(self, entry: StepFinished) -> None:
         incident = self._current_incident
         if not entry.committed:
+            # Steps that are discarded before all replicas train together do not count.
             if self.milestones:
                 self._unexplained_lost_steps[entry.step][entry.name] += 1
         elif incident is not None:  # a step from before the fault, whose event log entry was read late
@@ -250,6 +251,7 @@ class RunHistory:
 
     def _on_survivor_step(self, incident: Incident, entry: StepFinished) -> None:
         name = entry.name
+        # The old quorum still included the victim, so such a step shows no effect of the fault.
         if entry.committed and entry.quorum == incident.quorum:
             return
         if not self.proactive:
