@@ -29,7 +29,9 @@ register_optimizer_step_pre_hook(kill_in_the_third_epoch)
 def without_procguard(script):
     script = script.replace("from procguard import Checkpointer", "")
     script = re.sub(r"with Checkpointer\(.*", "if True:", script)
-    return script.replace("checkpointer.epochs(", "range(")
+    script = script.replace("checkpointer.epochs(", "range(")
+    # Plain PyTorch can abort if Python shuts down directly after a backward pass with Gloo.
+    return f"{script}\nprint(flush=True)\nos._exit(0)\n"
 
 
 def weights_in(output):
