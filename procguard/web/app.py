@@ -37,7 +37,7 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
 }
-"""Security headers for every response. They forbid framing and third-party resources."""
+"""The headers that ``server`` adds to every response. They forbid framing and third-party resources."""
 
 
 def make_app(routers: Sequence[APIRouter]) -> FastAPI:

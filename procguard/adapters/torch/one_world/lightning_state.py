@@ -13,6 +13,7 @@ from typing import Any, TypedDict
 
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch.one_world.lightning_hooks import package_of
+from procguard.adapters.torch.one_world.lightning_versions import PROGRESS_BAR_HOOKS, require_hooks
 from procguard.adapters.torch.one_world.trainer_session import named_by_class, wrap
 from procguard.adapters.torch.state.declared import Registered
 from procguard.adapters.torch.state.objects import assign, members_of
@@ -74,6 +75,7 @@ def showing_whole_epoch(trainer: Any, began_at: int) -> Iterator[None]:
 
     with ExitStack() as patches:
         if trained and trainer.max_steps > 0 and trainer.progress_bar_callback is not None:
+            require_hooks(trainer, PROGRESS_BAR_HOOKS)
             wrap(patches, trainer.progress_bar_callback, "on_train_epoch_start", begin_bar)
         yield
 

@@ -48,6 +48,7 @@ FETCHER_HOOKS = (
     "fit_loop._data_fetcher.done",
 )
 """These exist once the loaders have been created."""
+PROGRESS_BAR_HOOKS = ("progress_bar_callback.on_train_epoch_start",)
 CHECKPOINT_HOOKS = ("_remove_checkpoint",)
 """The methods that a ``ModelCheckpoint`` with a remote directory must have."""
 
