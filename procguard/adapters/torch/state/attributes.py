@@ -116,7 +116,9 @@ class Attributes:
     """Saves the objects that ``roots`` returns by name, and all objects that they own.
 
     Args:
-        saved, excluded, data: see ``ObjectGraph``.
+        saved: the modules and optimizers whose state dicts the caller saves. Their attributes are watched.
+        excluded: objects that belong to the process, or that the caller saves completely.
+        data: the names of the roots that are datasets or collate functions.
         always: pairs of an object and the name of an attribute that is saved even if it does not change.
         rebuilds_caches: see ``ObjectDecoder``.
         is_loader: whether the roots belong to a loader. Then the objects of all libraries count too.
@@ -208,6 +210,7 @@ class Attributes:
 
     def find_changes(self) -> None:
         """Mark the members whose signature differs from the one at the start of training."""
+        # For speed, skip the *settled* modules, in which a faster bulk check has found no change.
         paths = [ROOTS, *(node.path for node in self._settled.unsettled())]
         encoder = ObjectEncoder(self.graph)
         for watch, _, members in self._members(self._watches[path] for path in paths):
@@ -245,6 +248,7 @@ class Attributes:
             is_short_list = (
                 id(value) in self._bare_datasets and type(value) is list and len(value) <= ITEMS_MAX
             )
+            # The IDs reveal a list of samples that the script has reordered in place.
             rows = list(map(id, value)) if is_short_list else None
             return _TOO_LARGE, id(value), partial_signature(value, self.graph), rows
         except Exception:  # noqa: BLE001  # an unusual value must not end a healthy job
@@ -299,6 +303,7 @@ class Attributes:
         return home if home and _member(self.graph.object_at(home.path), home.key, None) is value else None
 
     def _encode(self, encoder: ObjectEncoder, watch: _Watch, key: str, value: Any) -> Any:
+        """Encode a member. ``omitted`` returns a marker for a value that a resume cannot restore."""
         if type(value) in SCALARS:
             return value
         if watch.node.is_data and not rng.is_generator(value):
@@ -379,8 +384,11 @@ class Attributes:
         decoder = self._load_members(record)
         for path, saved in record["declared"].items():
             owner = self._owner_at(path)
+            # ``is_iterated`` is true for streams (``IterableDataset``) and samplers.
             if not objects.is_iterated(owner) or (iterated and self._declares_other(owner, saved)):
                 _load_declared(decoder, path, owner, saved)
+                # An object can report another state than it has just loaded. A timer does so if discovery has
+                # restored the start time of the old process.
                 if own_numbers.get(path) and self._declares_other(owner, saved):
                     self._take_back_inputs(owner, own_numbers[path])
                     _load_declared(decoder, path, owner, saved)

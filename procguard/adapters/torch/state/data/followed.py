@@ -3,6 +3,10 @@
 A *pass* is one iteration over the loader. ``ScriptLoaders`` has a ``FollowedLoader`` for each loader of a
 ``Checkpointer``, and decides when it begins a pass and fetches a batch. After a restart, ``return_to``
 *replays* the saved pass: it repeats those fetches, mostly without loading their samples.
+
+``DataPosition`` counts each ``iter`` and ``next`` that runs inside ``fetching``. Its ``layers`` are the
+wrappers and ``DataLoader`` objects inside the loader, with one *tracker* per ``DataLoader``. A replay calls
+the first function of its ``Source`` to begin the saved pass, and the second for any earlier pass.
 """
 
 from __future__ import annotations
@@ -142,6 +146,7 @@ class FollowedLoader:
         """Begin a pass. ``saved`` is the position to which the loop has yet to return."""
         self._random = {-1: rng.read_sources(self._generators)}
         self._position.begin_epoch()
+        # A generator cannot be rewound, so fetches before ``return_to`` already need their saved RNG state.
         if saved is not None:
             self._position.anticipate(saved["position"])
         with self._position.fetching():
@@ -209,6 +214,7 @@ class FollowedLoader:
         if state.is_exhausted:
             position["batches"] += 1  # the fetch that raised StopIteration
         self._first_checksums = []
+        # The replay's last batches are the untrained ones, which the script must receive again.
         latest = deque[Any](maxlen=state.untrained)
 
         def iterate() -> Iterator[Any]:

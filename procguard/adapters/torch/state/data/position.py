@@ -10,6 +10,10 @@ a hidden position, such as a generator, which only a replay from its start can r
 A front end calls ``follow`` and ``begin_epoch`` before each epoch, and ``save`` or ``return_to`` between
 requests. The *layers* are the loaders and their wrappers, and are *custom* if one is not a known framework's.
 A *tracker* follows one ``DataLoader``, and the origin's *journal* lists the requests and passes.
+
+A *stateful* loader has its own ``state_dict``, which replaces the replay. ``OtherLoaders`` saves the loaders
+that the loop does not train on, such as those for evaluation. A replay yields *placeholders* (dummies) for
+the trained batches. Accelerate's *dispatcher* cannot pass those on, because rank 0 broadcasts its batches.
 """
 
 from __future__ import annotations
@@ -86,6 +90,7 @@ class DataPosition:
         self._others = OtherLoaders() if follows_others else None
         self._is_cycled: bool | None = None
         self.is_finished = False
+        """Set by the front end when training has ended."""
         self.caveat = ""
 
     def creating_loaders(self) -> AbstractContextManager[None]:
@@ -124,6 +129,8 @@ class DataPosition:
             )
         else:
             journal.begin_epoch()
+        # A wrapper may only hold the previous epoch's iterator until ``iter`` replaces it. That shows
+        # afterward, but the state for a new origin must be read now.
         self._candidate = self._new_origin([]) if hidden and not slots else None
         self._inherited = list(map(getter_of, hidden))
         self._has_new_layers = False
@@ -233,6 +240,8 @@ class DataPosition:
     ) -> tuple[list[LoaderRecord], int]:
         """Return the records of the passes, and how many fetches a replay omits."""
         journal = self._origin.journal
+        # The batches that rank 0 loads for each fetch of a dispatcher. The workers' states are kept for only
+        # ``LOOKAHEAD`` batches.
         loads = dispatch.loads_per_batch(loaders)
         # Accelerate's dispatcher needs only two of the trained fetches again: the first and the latest.
         if loads and trained >= 2 and untrained < LOOKAHEAD:
@@ -261,6 +270,7 @@ class DataPosition:
         """
         if self._others is not None:
             self._others.load(saved["others"])
+        # A tracker compares the data only if its record describes a first batch.
         if not compares:
             saved = {**saved, "loaders": [{**loader, "first_batch": None} for loader in saved["loaders"]]}
         records = saved["loaders"]
@@ -279,6 +289,7 @@ class DataPosition:
         self._candidate = None
         self._has_new_layers = False
         self._finish_replay(replay, saved, compares=compares)
+        # Warn if neither a tracker's record nor loading the batches again has restored the loader's workers.
         has_read_again = self.layers.is_custom and saved["stateful"] is None
         is_untracked = _has_workers(loaders) and saved["is_exact"] and not (records or has_read_again)
         if is_untracked or any(record["workers"] and record["workers"]["are_lost"] for record in records):

@@ -8,6 +8,11 @@ before, only the length is saved.
 
 A journal is *one-shot* if an iterator such as a generator existed at the origin. That iterator cannot start
 over, so the replay gets one attempt, and counts the requests that the restarted script has already made.
+
+A *tracker* follows one ``DataLoader``, and produces its placeholders. The *layers* are the loaders and the
+wrappers around them, and are *custom* if one is not a known framework's. A position is not ``is_exact`` if it
+was converted for another number of ranks. Such a position has no journal, like one from an older release: its
+origin is the start of the epoch, and it has one record per loader.
 """
 
 from __future__ import annotations
@@ -89,6 +94,7 @@ class Replay:
         if not dispatch.agreed(loaders, bool(differing)):
             return iterator
         for tracker in differing:
+            # The next attempt first calls ``load_state_dict`` on this loader's stream and sampler.
             tracker.loads_iterated = True
         return self._run(saved)
 
@@ -118,7 +124,8 @@ class Replay:
         if not done:
             self._layers.wrappers.apply(saved.get("wrappers_at_start", empty_record()))
         if saved["rng"] is not None:
-            restore_generators(saved["rng"], 0)
+            restore_generators(saved["rng"], step=0)
+        # ``turns`` has the RNG states and epoch numbers from which a running iterator has reshuffled.
         origin = self.origin = Origin.of(
             self._layers, self.origin.context, is_one_shot=record["is_one_shot"], turns=record["turns"]
         )
@@ -130,6 +137,8 @@ class Replay:
             for slot in origin.slots:
                 self._layers.fill(slot)
             if record["is_one_shot"]:
+                # ``counts`` has one entry per pass. The first ``carried`` passes were under way at the
+                # origin.
                 self._reopen_passes(restarted, len(restarted.counts) if done else restarted.carried)
         # The number of requests in each epoch. ``omitted`` counts those that ``dispatch`` lets a replay skip.
         epochs = list(map(int, record["epochs"]))
@@ -211,6 +220,7 @@ def _expected_passes(saved: PositionRecord) -> list[LoaderRecord | int]:
 
 def _has_gone_astray(tracker: LoaderTracker, record: LoaderRecord) -> bool:
     """Return whether the replay has left a stream or sampler with another state than the saved one."""
+    # A *bookmark* is a stream's saved state, which was already verified when it was loaded.
     if record["current_pass"] is None or tracker.has_used_bookmark:
         return False
     return tracker.attributes.has_other_iterated_state(record["attributes"])

@@ -9,6 +9,11 @@ the top of the loop's body, which is the only place that a restarted script can 
 ``EpochLoop`` calls ``begin_epoch``, ``updated`` and ``end_epoch``. After a restart, it sets ``saved``, and
 the script runs until it requests a batch of the interrupted pass. A pass's ``number`` counts from 1 in each
 epoch, and is 0 if the pass began earlier. Its ``untrained`` batches belong to a step that has not ended.
+
+A pass's ``serial`` orders the passes of all loaders by their start, and ``is_inner`` means that it began
+inside the leader's loop. Its ``offset`` is the loop's index for its first batch. The script iterates over a
+``Batches``, whose ``source`` is the loader's real iterator, and whose ``held`` batches were fetched ahead. A
+*stateful* loader saves its own position. ``OtherLoaders`` covers the loaders that were not passed.
 """
 
 from __future__ import annotations
@@ -116,6 +121,7 @@ class ScriptLoaders:
             followed.trained = []
             if (state := followed.latest) is not None:
                 state.number = 0
+                # If the pass continues into this epoch, its next batch has the index 0.
                 state.offset = -state.fetched
                 state.has_trained = False
 
@@ -193,6 +199,7 @@ class ScriptLoaders:
         is_nested = previous and has_trained and owner is leader and previous.fetched != owner.length
         if is_nested:
             return owner.iterate()
+        # A pass that only inspected or evaluated data does not keep its loader's claim to lead.
         if owner in self._by_first_request and not has_trained:
             self._by_first_request.remove(owner)
         self._serial += 1
@@ -223,6 +230,8 @@ class ScriptLoaders:
                 batches.source = owner.iterate()
             return batches.held.popleft() if batches.held else next(batches.source)
         self._loop.poll_updates()
+        # Only a request inside an epoch can be the interrupted one, unlike a look at the data before the
+        # loop.
         if self.saved is not None and self._permanent is not None:
             self._approach_position(self.saved, owner, state)
         if batches.source is None:
@@ -275,12 +284,15 @@ class ScriptLoaders:
         """Return whether ``zip`` is about to stop because of a shorter loader."""
         for followed in self.followed:
             state = followed.latest
+            # ``zip`` begins its other passes in the same epoch, after the leader's and before any request.
+            # They then advance with the leader, at most one batch behind.
             is_partner = state and state.number and state.serial > leading.serial and not state.is_inner
             if state and is_partner and state.fetched == followed.length:
                 return 0 <= leading.fetched - state.fetched <= 1
         return False
 
     def _mark_as_trained(self) -> None:
+        """Count all delivered batches as trained, so that a resume does not deliver them again."""
         for state in filter(None, (followed.latest for followed in self.followed)):
             batches = state.get_iterator()
             state.untrained = 0 if batches is None else len(batches.held)
@@ -308,6 +320,7 @@ class ScriptLoaders:
 
     @property
     def caveat(self) -> str:
+        """Why a resume from the latest ``save`` may not be exact, or an empty string."""
         if self._is_cycled:
             return CYCLE
         for loader in self.followed:
@@ -362,8 +375,9 @@ class ScriptLoaders:
 
     def _return(self, owner: FollowedLoader, record: FollowedRecord) -> None:
         batches = owner.latest.get_iterator() if owner.latest else None
+        # The restarted script has no iterator over this loader yet. ``return_to`` fills in the new pass.
         if batches is None:
-            batches = Batches(owner, Pass(0, 0, is_inner=False), self._request, self._dropped)
+            batches = Batches(owner, Pass(number=0, serial=0, is_inner=False), self._request, self._dropped)
             if record["is_open"] and record["is_inner"]:
                 self._unclaimed[owner] = batches
         owner.return_to(record, batches)

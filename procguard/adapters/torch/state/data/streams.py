@@ -3,6 +3,12 @@
 A stream's ``state_dict()`` may omit something, such as a shuffle buffer. So a *bookmark* holds that state
 together with checksums of the batches that followed. A resume uses the state only if it yields those batches
 again, and leaves the script's variables as they were. Otherwise, it reads the stream from its start.
+
+Besides the state and the checksums, a bookmark has three views of the stream. Its ``random`` entry holds the
+RNG state and the dataset's scalars, which a resume assigns before it loads the state. Its ``members`` are the
+attributes one batch later, with which a resume removes what ``load_state_dict`` has left behind. Its
+``variables`` summarize the script's attributes, globals and generators' locals, and are only compared. They
+reveal omitted state that the next batches do not, such as the set in a filter for duplicates.
 """
 
 from __future__ import annotations
@@ -25,8 +31,8 @@ from procguard.adapters.torch.state.object_values import ObjectEncoder, decoded
 CHECKED_SAMPLES = 32
 CHECKED_BATCHES_MIN = 2
 INTERVAL_BATCHES = 16
-OVERHEAD = 0.005
 FREE_COST_S = 0.02
+OVERHEAD = 0.005
 """Bookmarks that cost more than ``FREE_COST_S`` are spaced out, to take this fraction of the time."""
 REPLY_S = 0.5
 
@@ -38,7 +44,7 @@ class Seek:
     batches: int
     bookmark: Bookmark | None
     head: int
-    """How many of the first batches the reply contains."""
+    """How many of the first batches the reply contains. Accelerate pads its last batch with the first."""
     index: Any
     """What the loader's sampler yields for each batch."""
 
@@ -63,7 +69,8 @@ class StreamReader:
 
     Args:
         open_fetcher: begins an iteration over ``dataset``, and returns its iterator and its fetch function.
-        read_random: returns the RNG state and the cheap attributes.
+        attributes: reads and assigns the attributes of the dataset and of the objects that it owns.
+        read_random: returns the global RNG state, and the dataset's scalars and random number generators.
         shares_rng: whether training draws from the same global RNG between the batches.
 
     Attributes:
@@ -89,7 +96,7 @@ class StreamReader:
         self._iterator, self._fetch = open_fetcher()
         self._batches = 0
         self._constants: set[str] | None = None
-        """The numbers and checksums after the iteration's first batch, such as its starting position."""
+        """The numeric entries of ``_variables`` after the first batch. Bookmarks omit the unchanged ones."""
         self._seeking: Iterator[SeekReply] | None = None
         self.new_bookmark: Bookmark | None = None
         self._unfinished: Bookmark | None = None
@@ -131,6 +138,7 @@ class StreamReader:
         return batch
 
     def _variables(self) -> set[str]:
+        """Return ``name=summary`` for each variable. A summary is a number, a size or a checksum."""
         return set(stream_variables.summarize([self._dataset, self._iterator]))
 
     def _find_constants(self) -> None:
@@ -203,7 +211,7 @@ class StreamReader:
                 if final.problem:
                     self._rewind()
                     self._iterator, self._fetch = self._open_fetcher()
-                    rng.restore_generators(first_rng, 0)
+                    rng.restore_generators(first_rng, step=0)
             reply_at = time.monotonic() + REPLY_S
             while self._batches < request.batches:
                 self._next(request.index)
@@ -213,6 +221,7 @@ class StreamReader:
         yield final
 
     def _rewind(self) -> None:
+        """Drop the iterator, and return the stream to its state from before the iteration."""
         assert self._start is not None
         # A generator's ``finally`` block may change the dataset, so it runs first.
         self._iterator = None
@@ -226,6 +235,7 @@ class StreamReader:
         self._rewind()
         graph = self._attributes.graph
         states = decoded(bookmark["states"])
+        # The record includes unchanged attributes. Marking them would add them to every later snapshot.
         self._attributes.apply(bookmark["random"]["attributes"], marks=False)
         before = stream_members.describe(graph)
         if "dataset" in states:
@@ -237,7 +247,7 @@ class StreamReader:
         rng_states = [bookmark["random"]["rng"], *bookmark["later_rng"]]
         for number, expected in enumerate(bookmark["checksums"]):
             if number < len(rng_states):
-                rng.restore_generators(rng_states[number], 0)
+                rng.restore_generators(rng_states[number], step=0)
             if checksums_of(self._next(index)) != expected:
                 return "leads to other samples"
             if not number:
