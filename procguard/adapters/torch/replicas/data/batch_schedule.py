@@ -219,11 +219,14 @@ class BatchSchedule:
         if self.global_batch is not None or bad:
             counted = len(self._divide(0, 1)) - sum(len(shares_of(bad_number)) for bad_number in bad)
             weight = len(shares) / counted if self.contributes else 0.0
+            # The fields are the attempt, the factor for the gradients, this replica's fraction of the loss
+            # terms, and whether the step must be discarded without this replica's gradients.
             loop_of(manager).contribution = Contribution(
                 self._assigned_step, weight, weight, self.global_batch is not None
             )
         # A replica without samples still needs one backward pass to take part in the reduction.
         if not self.contributes:
+            # If one of the step's own shares is bad, take the placeholder from beyond the step.
             placeholder = self.step_shares.stop + self._assigned_step % NUM_PLACEHOLDERS if bad else start
             shares = range(placeholder, placeholder + 1)
         self.step_places = [
@@ -258,6 +261,7 @@ class BatchSchedule:
                 "starts the step; otherwise call manager.start_quorum() before it. "
                 "Optimizer.zero_grad() may come after it"
             )
+        # Leaving out batches is harmless if the step was discarded, because they are assigned again.
         if self.batches_left and manager.batches_committed() > self._batches_committed_before_step:
             raise UsageError(
                 f"the last step took {self._num_fetched} of its {self.batches_in_step} batches "

@@ -4,9 +4,14 @@ It connects three objects. The *sampler* (a ``BatchSchedule``) decides which bat
 The *source* loads the batch at a position, from a map-style dataset or a stream. ``EpochPasses`` decides when
 a loop over the loader ends, and whether it is empty because the job has already completed that epoch.
 
-A *share* is the unit in which data is divided among replicas (see ``batch_order``). ``self._loop`` is the
-state that the loader has in common with the model and optimizer wrappers (see ``loop.state``). Its
-``recorder``, if any, keeps each step's batches, so that a step with suspicious gradients can be repeated.
+A *share* is the samples that one replica trains on in one step. With ``global_batch_size``, a step instead
+has a fixed number of shares, which the live replicas divide. A position names a share and a ``part``, which
+is the batch's index in the gradient accumulation.
+
+``self._loop`` is the state that the loader has in common with the model and optimizer wrappers. Its
+``position`` knows how the script counts: ``uses_steps`` means with ``manager.steps()``. Its ``driver``, which
+skips completed epochs, is None under a plain ``Manager``. Its ``recorder``, if any, keeps each step's
+batches, so that a step with suspicious gradients can be repeated.
 """
 
 from __future__ import annotations
@@ -103,6 +108,8 @@ class ElasticLoader:
                 f"{type(loader.dataset).__name__}; use DataLoader(..., shuffle=True) instead"
             )
         else:
+            # If the script has given the loader a ``generator``, make the sampler follow the order in which
+            # the plain ``DataLoader`` would shuffle with it.
             drawn = generator_seed(loader) if seed is None else None
             self._source = IndexedSource(manager, loader, seed_micro_batches, **options)
             if drawn is not None:
@@ -115,9 +122,9 @@ class ElasticLoader:
         self._loop = loop_of(manager)
         self._iterator: Callable[[], Any] = lambda: None
         self._seeds_batches = seed_micro_batches
-        self._peeked: dict[BatchPosition, Any] = {}
-        """Cache of the current step's batches, for ``peek()`` and for loops with several optimizers."""
-        self._peeked_at_step = 0
+        self._step_cache: dict[BatchPosition, Any] = {}
+        """The current step's batches, for ``MicroBatches.peek()`` and for loops with several optimizers."""
+        self._cached_attempt = 0
 
     @property
     def dataset(self) -> Any:
@@ -164,6 +171,7 @@ class ElasticLoader:
 
     @property
     def _nominal_replicas(self) -> int:
+        """The number of shares in a step when no replica is missing."""
         fixed = self.sampler.global_batch
         return getattr(self.sampler.manager, "expected_replicas", 1) if fixed is None else fixed.shares
 
@@ -223,14 +231,16 @@ class ElasticLoader:
         position = self._loop.position
         # Only a loop may be empty to skip a completed epoch. A lone ``next()`` call must get a batch.
         by_next = internals.is_advanced_by_call()
+        # ``by_next`` means a call of ``next()`` instead of a ``for`` statement. It still counts as a loop if
+        # the code around it expects the iterator to end, as with a handler for ``StopIteration``.
         is_loop = not by_next or next_call_is_loop()
         if not by_next and self._loop.driver is not None and self._loop.driver.can_restart:
             # Warn about ``zip``, ``cycle`` or ``enumerate``, whose own position a restart would reset.
             self._loop.guesses.check_wrappers(self._iterator(), uses_steps=position.uses_steps)
         # ``MANAGED`` means that the script counts with ``epochs()``. Once it has looped, a lone ``next()``
         # only inspects the data, so it reads the original loader and starts no step.
-        is_peek = not is_loop and position.counting is Counting.MANAGED and position.has_looped
-        if is_peek or getattr(manager, "is_shut_down", False):
+        reads_original = not is_loop and position.counting is Counting.MANAGED and position.has_looped
+        if reads_original or getattr(manager, "is_shut_down", False):
             yield from self.original if start is None else enumerate(self.original, start)
             return
         with closing(self._passes.run_pass(is_loop=is_loop, by_next=by_next)) as places:
@@ -242,36 +252,42 @@ class ElasticLoader:
 
     def take(self) -> Any:
         """Return this rank's next batch, continuing into the next epoch if necessary."""
+        # ``undo_peek`` serves the step's batches again if the script has only inspected them. One more fetch
+        # may just continue a gradient accumulation, so it rewinds only if the step has no batch left.
         self._passes.undo_peek(is_loop=False)
         return self._deliver(self.sampler.take())
 
     def micro_batches(self) -> MicroBatches:
         """Start a step if none is in progress, and return this rank's batches for it."""
+        # This loop covers the whole step, so it also needs a batch that an earlier ``next()`` has taken.
         self._passes.undo_peek(is_loop=True)
         self.sampler.begin()
         return MicroBatches(self.sampler, self.take, self._peek)
 
     def _peek(self) -> list[Any]:
+        """Load the step's remaining batches without consuming them. This is unrelated to ``undo_peek``."""
         places = self.sampler.step_places[self.sampler.batches_in_step - self.sampler.batches_left :]
         for position in places:
-            self._peeked[position] = self._read(position)
-        return [self._peeked[position] for position in places]
+            self._step_cache[position] = self._read(position)
+        return [self._step_cache[position] for position in places]
 
     def _read(self, position: BatchPosition) -> Any:
         """Load a batch, or take it from the step's cache. Report its samples, even if loading fails."""
-        if self._peeked_at_step != (step := self.sampler.manager.steps_begun()):
-            self._peeked = {}
-            self._peeked_at_step = step
-        is_reread = self._loop.prepared_step() is not None  # each optimizer may loop over the step's batches
-        if position in self._peeked:
-            return self._peeked[position] if is_reread else self._peeked.pop(position)
+        if self._cached_attempt != (step := self.sampler.manager.steps_begun()):
+            self._step_cache = {}
+            self._cached_attempt = step
+        # ``prepared_step`` exists only with several optimizers, each of which may loop over the step's
+        # batches.
+        is_reread = self._loop.prepared_step() is not None
+        if position in self._step_cache:
+            return self._step_cache[position] if is_reread else self._step_cache.pop(position)
         recorder = self._loop.recorder
         try:
             if recorder is None:
                 batch = self._source.read(position)
             else:
                 batch = recorder.read(self._source, position, is_stream=self.is_streaming)
-            return self._peeked.setdefault(position, batch) if is_reread else batch
+            return self._step_cache.setdefault(position, batch) if is_reread else batch
         finally:
             if report := getattr(self.sampler.manager, "report_samples", None):
                 samples = self._source.sample_ids(position)

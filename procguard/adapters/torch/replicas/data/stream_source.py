@@ -7,6 +7,10 @@ missing samples. Every rank thus knows the whole position, and can continue any 
 
 ``current_step()`` is the job's step. ``state_dict()["step"]`` is the step of this replica's own state, which
 is lower until the replica has healed. ``steps_begun()`` identifies an attempt at a step.
+
+A *cursor* is a shard's first unread sample: a *block* of samples, an offset in it, and the dataset's state at
+the start of that block. ``plan.reads`` maps each lane to the indices in the global batch that it fills. A
+step consists of equal *shares*, normally one per replica. A *place* is one batch of a share.
 """
 
 from __future__ import annotations
@@ -79,6 +83,7 @@ class StreamSchedule(BatchSchedule):
 
     def _enter_step(self) -> None:
         self.manager.finish_healing()  # the position must be current before any sample is read
+        # This drops the position that a discarded attempt has proposed.
         self.restore(*self.committed())
         super()._enter_step()
 

@@ -15,6 +15,11 @@ A backward pass goes through three stages:
 2. At the end of the pass, ``_finish`` sends the remaining buckets and waits. A job with one process has
    nothing to send, and uses a ``LocalPass`` instead.
 3. The Manager calls ``check_before_commit``, and after a commit the optimizer has ``on_commit`` called.
+
+``FiniteCheck`` keeps NaN gradients out of the average, unless the script *repairs* them before the update.
+``LaunchOrder`` learns the order in which the buckets become ready. A *stale* gradient is one that only a
+discarded step has created. It is removed, or else weight decay and momentum would change an unused parameter.
+``loop_of(manager).models`` lists all wrappers, and passes the optimizer's and the Manager's calls to them.
 """
 
 from __future__ import annotations
@@ -154,6 +159,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         if getattr(manager, "on_nonfinite", "ignore") != "ignore":
             self._finite = FiniteCheck(manager, self._norms, ranks_finish_together=self._spans_replica)
             description += " with on_nonfinite='exclude'" if self._finite.exclusion_enabled else ""
+        # All replicas must have this description. ``require_alike`` returns a function that withdraws it.
         weakref.finalize(self, manager.require_alike(description)).atexit = False
         self._install_hooks()
         # A single compiled graph would deliver all gradients at its end, too late to overlap with anything.
@@ -169,6 +175,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         self._is_sharded = any(map(is_dtensor, parameters))
         is_plain = not (self._torch_wrappers or self._is_sharded)
         self._is_alone = is_one_rank and is_plain and not getattr(self._manager, "has_peers", True)
+        """Whether the job is one process with a plain model, whose gradients are checked but not sent."""
         self._may_miss_backward = self._is_alone and self._overlaps
         """Whether only two trained parameters have hooks, to check the gradients before any clipping."""
         self._overlaps &= not self._is_alone
@@ -230,6 +237,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         """Run the reduction's deferred checks. Raises ``UsageError`` if a gradient was not averaged."""
         self._finish_missed_backward()
         finished = self._finished_reduction
+        # If only some gradients have changed since the check, another backward pass has missed both hooks.
         if self._may_miss_backward and isinstance(finished, LocalPass) and finished.may_be_outdated():
             self._finish_late()
         self._run_deferred_checks()
@@ -305,6 +313,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         self._record([key])
         # ``_record`` may have just turned the overlap off.
         if reduction is not None and self._overlaps:
+            # ``ready`` returns further gradients to watch, which must no longer be muted.
             self._arrivals.deselect(reduction.ready(*self._bucket_slots[key]))
         self._arrivals.mute(parameter)
 

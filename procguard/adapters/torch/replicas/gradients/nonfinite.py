@@ -102,6 +102,7 @@ class FiniteCheck:
         step = manager.current_step()
         # Without a barrier, the peers could commit before this replica rejects the gradients.
         can_wait = loop.script_may_repair and (manager.confirms_steps or not manager.has_peers)
+        # ``rejected_step`` is a step that the outlier check has discarded for its huge gradients.
         self._has_missed_repair = step in (self._unrepaired_step, loop.rejected_step) or self._is_excluded
         self._may_repair = can_wait and not (self._has_missed_repair or loop.has_scaler)
         # Deferring costs the overlap, so it is limited to a retry and to the pass after an exclusion.
@@ -161,6 +162,8 @@ class FiniteCheck:
         self._was_finite = are_finite
         if is_finite:
             self._overflows = 0
+        # A scaler skips the update, and a repair makes it finite. Neither excuses a replica that keeps
+        # overflowing while its peers do not.
         is_handled = (loop_of(manager).has_scaler or self._may_repair) and self._overflows < OVERFLOWS_MAX
         is_faulty = not (is_finite or is_handled)
         if self._may_repair and is_handled and not is_finite:
@@ -204,6 +207,8 @@ class FiniteCheck:
         if all(local(tensor).isfinite().all() for tensor in (*gradients, *parameters)):
             return
         self._unrepaired_step = self._step
+        # Only the sender reports a fault. A ``CollectiveError`` discards the step without blaming this
+        # replica.
         if self._sent_nonfinite_in == manager.steps_begun():
             manager.report_nonfinite()
             manager.report_error(FloatingPointError(self._error_message()))
@@ -225,6 +230,7 @@ class FiniteCheck:
         """
         if is_checked is None:
             return list(self.flags(rank, is_checked=True))
+        # Unless the all-reduce is deferred, a GPU's result for this pass may be unread, so send the last one.
         finite_before = self._was_finite is True if self.defers_allreduce else self._finite_before
         flags: dict[int, Any] = {EXCLUDED: self._is_excluded, LAST_CHECK_FINITE + rank: finite_before}
         flags[NEEDS_REPAIR] = self._sent_nonfinite_in == self._manager.steps_begun()
@@ -253,6 +259,7 @@ class FiniteCheck:
             reason = "another replica's gradients were excluded unexpectedly"
             manager.report_error(CollectiveError(reason, manager.quorum_id()))
             return 1.0
+        # The gradients were weighted as if all replicas contributed, so divide by the fraction that did.
         loss_fraction = 0.0 if self._is_excluded else contribution_of(manager).loss_fraction
         total = torch.full((1,), loss_fraction, dtype=torch.float64, device=loop_of(manager).device)
         manager.allreduce(total, "sum").wait()

@@ -144,6 +144,7 @@ class Optimizer(torch.optim.Optimizer):
         """
         if self.optim.state or any(group.get("lr", 1) != 0 for group in self.param_groups):
             return False
+        # A real first step can have a zero rate too, as in a warm-up, but it has averaged its gradients.
         if self.manager.is_in_step() and all(wrapper.has_reduced() for wrapper in self._ddp_wrappers()):
             return False
         gradients = [parameter.grad for parameter in parameters_of(self) if parameter.requires_grad]

@@ -10,6 +10,11 @@ In this module, ``number`` is a bucket's index, and ``index`` is a parameter's i
 ``FiniteCheck`` (in ``nonfinite``) looks for NaN and infinite gradients. When it *defers* the all-reduce, as
 in a retry, no bucket is sent before the pass ends, so that this replica can still send zeros. In contrast, to
 *postpone* is to read the check's results from the GPU only just before the commit.
+
+The check can *exclude* a replica, which then sends zeros, so all replicas must rescale the sum. With several
+ranks per replica, ``RankExchange`` reduce-scatters each bucket among them, averages each rank's shard across
+the replicas, and gathers the shards again. The *statistics* are the running means and variances of batch
+norm.
 """
 
 from __future__ import annotations
@@ -62,6 +67,8 @@ class Reduction:
         self._exchange = RankExchange(local_group, device, manager.waiting_for_peers) if ranks > 1 else None
         self._missing = [set(range(len(bucket.parameters))) for bucket in buckets]
         self._uncopied: list[list[int]] = [[] for _ in buckets]
+        # ``last`` has the gradients that are likely to complete the bucket. ``large`` has the large CPU
+        # gradients, which are copied as soon as they arrive.
         self._watched = [bucket.last | bucket.large for bucket in buckets]
         """Includes a missing gradient of each incomplete bucket, so none can become complete unnoticed."""
         self._last_arrived: dict[int, int] = {}
@@ -78,6 +85,7 @@ class Reduction:
         self._quorum_id = 0
         self._order = order
         self._scale = self._replica_weight() / ranks
+        # Until an order has been learned, send the buckets by index, and measure when each becomes ready.
         learned = None if order is None else order.begin(self._quorum_id, len(buckets))
         self._bucket_order = learned or list(range(len(buckets)))
         self._measures_order = order is not None and learned is None and len(buckets) > 1
@@ -224,6 +232,7 @@ class Reduction:
         if self._check is not None:
             first = self._first_indices[number]
             self._check.add([first + index for index in gradients], list(gradients.values()))
+        # A heal may still unfreeze parameters of a non-participant, which then need the averaged gradients.
         bucket.fill(indices, gradients, self._scale, include_frozen=self.is_non_participant)
 
     def _results(self, check: FiniteCheck) -> dict[str, torch.Tensor]:
@@ -292,6 +301,7 @@ class Reduction:
         for number, bucket in enumerate(self._buckets):
             # In a warm-up step, every parameter looks unused, but the training loop still expects gradients.
             if bucket.may_have_unused(contributed=contributed) and not self._manager.is_rehearsing():
+                # A parameter that no replica has used gets ``grad=None`` instead of zeros.
                 wanted["uses", number] = bucket.use_counts()
         expects_exclusion = check is not None and check.expects_exclusion
         # Dropping unused gradients and rescaling after an exclusion must precede the script's use of them.

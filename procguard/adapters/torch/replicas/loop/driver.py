@@ -9,6 +9,11 @@ The values of ``Counting`` are ``FROM_ZERO`` for a script that needs empty passe
 starts at the job's epoch on its own, and ``MANAGED`` for ``loader.epochs()``. The ``on_...`` methods of
 ``Guesses`` that are called here only warn of code that a restart would run differently. ``manager.resumed``
 exists from a resume until the first step ends, and undoes what the script's repeated code does to the state.
+
+A *peek* is a batch that the script fetches only to inspect it. ``manager.loop_state`` holds the schedulers
+and scalers that the script steps itself. ``position.is_managed`` means that the script counts with
+``steps()`` or ``epochs()``, so that ProcGuard can end its loop. ``distrust_state`` forces a heal in the next
+step.
 """
 
 from __future__ import annotations
@@ -79,6 +84,7 @@ class LoopDriver:
         self.on_counted_loop()
         self._position.begin_steps()
         while not self._has_reached(count):
+            # A step that is still open means that the last iteration did not call ``optimizer.step()``.
             repeats = repeats + 1 if manager.is_in_step() else 0
             if repeats > MAX_STEP_REPEATS:
                 raise UsageError(
@@ -170,8 +176,10 @@ class LoopDriver:
                     epoch,
                 )
         elif position.counting is Counting.FROM_ZERO and requested is None and position.commits:
+            # Warn if the state now seems to hold an epoch counter, which would change a restart's guess.
             self._guesses.review(has_counter)
         elif position.is_past_own_epoch(epoch) and self.can_restart:
+            # One iteration of ``loader.epochs()`` reads the loader again, after it has completed its epoch.
             self._guesses.on_second_pass()
         skips = position.skip_pass(epoch, self._committed_step(), requested)
         if skips and manager.resumed is not None:
@@ -229,5 +237,6 @@ class LoopDriver:
             self._manager.loop_state.undo()
 
     def _roll_back(self) -> None:
+        """With several optimizers, undo the updates that some of them made before the step could commit."""
         if (step := self._loop.prepared_step()) is not None:
             step.roll_back()

@@ -133,6 +133,7 @@ class ManagerCheckpoints:
 
     def before_commit(self) -> None:
         """In the first step, release the checkpoint from which the replica has resumed."""
+        # ``has_voted`` refers to ``should_commit``, not to the vote on snapshots.
         if not self._manager.has_voted():
             self.state.first_step_ended()
             self.snapshots.files.close()
@@ -213,6 +214,7 @@ class ManagerCheckpoints:
             waits = False
             warn_of_unfinished_step(step)
         try:
+            # ``is_urgent`` means a second Ctrl-C, with which the user declines to wait for the checkpoint.
             if not (has_failed and self.ctrl_c.is_urgent):
                 with self._manager.pause_progress("checkpoint"):
                     self.snapshots.finish(

@@ -5,6 +5,9 @@ A checkpoint stores these *parts* by name under ``state``, and the counters unde
 A resume calls ``read_saved`` and ``load``, then ``load_registered`` for each part that the script registers
 later, ``training_begins`` and ``first_step_ended``. ``reader.skeleton`` is the saved state without its
 tensors' data. The data position counts *shares* of ``share_size`` samples (see ``data.batch_order``).
+
+A share is what one replica trains on in one step, so ``progress.batches`` counts shares. With a fixed global
+batch, each step has ``fixed.shares`` of them, however many replicas are alive.
 """
 
 from __future__ import annotations
@@ -89,6 +92,7 @@ class ManagerState:
         if self._sampler is not None and (length := self._sampler.samples_per_epoch):
             progress["samples_per_epoch"] = length
         if self._sampler is not None and loop_of(self._sampler.manager).position.is_in_epoch:
+            # A resume then runs the top of this epoch a second time, and must undo its effects.
             progress["in_epoch"] = 1
         return {"progress": progress, "state": parts} | self._description.entry()
 

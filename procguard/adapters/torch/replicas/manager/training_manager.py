@@ -7,6 +7,11 @@ The base class (``client.manager``) runs the step itself. Here, a ``Round`` is o
 ``self._round`` is the latest, or None before the first. Its ``formed`` future completes with the quorum. A
 *trial* is a round that commits nothing, such as the test of a quarantined replica.
 ``self._machine.is_grouped`` means that the replica has several ranks.
+
+``LoopDriver`` keeps the script's loop at the job's step and epoch. ``Verifier`` compares the replicas after a
+heal and at the end. ``GradientChecker`` has steps with doubtful gradients repeated. ``loop_of(self)`` is the
+state that this class shares with the loader, model and optimizer wrappers. In contrast, ``self.loop_state``
+rolls back the schedulers and scalers that the script steps itself.
 """
 
 from __future__ import annotations
@@ -102,6 +107,7 @@ class TrainingManager(Manager):
         super().__init__(**arguments)
         loop_of(self).order_states = self._state.order_states
         if self._checkpoint_options is not None:
+            # The launcher uses this as its hang timeout for a replica that its peers have left behind.
             self._progress.restart_after_s = self._options.timeout.total_seconds()
         self._is_first_replica = not settings.replica_group_id
         self.on_failure(self._on_peer_exit)
@@ -391,7 +397,7 @@ class TrainingManager(Manager):
     def register_plain_part(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
     ) -> None:
-        """Register state that has no values for ``user_values`` to convert, which spares a pass per step."""
+        """Register state that has nothing for ``with_plain_values`` to convert, to spare a pass per step."""
         self._state.register(key, load_state_dict, state_dict)
         if self._saving:
             self._saving.state.load_registered(key)
@@ -424,6 +430,7 @@ class TrainingManager(Manager):
             self._saving.before_step()
         super().start_quorum(allow_heal, shrink_only, timeout)
         if self._checker is not None and self._round is not None:
+            # The quorum request above has carried this flag to the peers.
             self._wants_repeat = False
             self._checker.on_step_began(self._round, self._committed_step())
         if self.loop_state is not None:
@@ -446,6 +453,8 @@ class TrainingManager(Manager):
         if self._saving:
             self._saving.on_step_ended(
                 committed=commits,
+                # Rank 0 of the election writes. A replica is *outvoted* if its state differs from the
+                # majority's.
                 is_writer=commits and not WriterElection(self).rank,
                 is_outvoted=self._machine.is_outvoted,
             )
@@ -507,6 +516,8 @@ class TrainingManager(Manager):
         self._stop_verifying()
         with suppress(ProcGuardError):
             self._was_main = not self._awaits_quorum() and self.is_main_process
+            # The lighthouse receives this flag when the replica leaves. A framework's own choice takes
+            # precedence.
             if self._leaves_as_main is None and (self._was_main or not self._awaits_quorum()):
                 self._leaves_as_main = self._was_main
 
@@ -522,6 +533,7 @@ class TrainingManager(Manager):
             self._checkpoints.ctrl_c.raise_if_pending()
 
     def _load(self, current: Round) -> None:
+        """Load the state that a peer has sent in this round, if any."""
         if self._checkpoints and current.state is not None:
             self._checkpoints.before_heal()
         if self._verifier is not None:

@@ -236,6 +236,7 @@ class GradientChecker:
         # ``on_step_ended`` sets ``final_generators`` once the first attempt has been discarded.
         if step is not None and step.final_generators is not None and step.batch_number is not None:
             step.results = step.results or [self._read_norms()]
+            # Only the first repeat swaps. A peer's hardware then shows whether the data causes the outlier.
             if self._loop.batches_can_move and step.attempts == 1 and step.results[0] is not None:
                 encoded = step.recording.encoded(step.results)
             is_intact = not (manager.has_healed() or step.recording.is_modified or step.is_rejected)
@@ -309,6 +310,7 @@ class GradientChecker:
                 f"audit_every={self._audit_every} repeats batches, but this step took none from ProcGuard's "
                 "loader; pass the DataLoader to prepare(), or remove audit_every"
             )
+        # In a marked quorum, this audit's repeat could not begin, so do not request it again.
         if step is not None and self._is_audited and not self._is_marked:
             step.outlier = outlier
             self.wants_repeat = True
@@ -398,6 +400,7 @@ class GradientChecker:
         if self._is_audited and not swap and max(distances, default=0.0) > rules.AUDITED:
             self._doubtful_until = self._number + rules.AUDITS_REMEMBERED * (self._audit_every or 0)
         has_grown = bool(norms and earlier[:1] and earlier[0] and hypot(*norms) > 2 * hypot(*earlier[0]))
+        # These are ``is_outlier``, ``has_failed_audit`` and ``has_grown`` of ``Result``.
         flags = is_outlier, self._number < self._doubtful_until, has_grown
         rows = self._gather(Result(min(distances), max(distances), *flags) if distances else None)
         if rows is None:
@@ -405,6 +408,7 @@ class GradientChecker:
             return
         # A replica's result is the worst of its ranks' results, field by field.
         results = {i: Result(*map(max, zip(*row, strict=True))) for i, row in enumerate(rows) if all(row)}
+        # The largest distance at which two results count as equal.
         limit = rules.AUDITED if self._is_audited else rules.SIMILAR
         # The two differ if this rank has computed a peer's samples, which are not comparable with its own.
         if earlier is step.results:
@@ -467,10 +471,11 @@ class GradientChecker:
                 self._state.gradient_norms = self._known_norms
                 self._state.usual_norm = self._history.usual or self._state.usual_norm
             if step is not None and step.final_generators is not None:
-                restore_generators(step.final_generators, 0)
+                restore_generators(step.final_generators, step=0)
                 restore_buffers(step.final_buffers)
             self._step = None
         elif self._may_discard and not self._is_trial:
+            # Only the rank with the outlier knows of it, but the whole replica must repeat the step.
             if self._ranks > 1:
                 self.wants_repeat = any(all_gather_values(self.wants_repeat))
             if step is not None:

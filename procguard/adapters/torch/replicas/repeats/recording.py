@@ -1,6 +1,10 @@
 """Records the inputs of a step, so that this rank or a peer can compute it again with the same result.
 
 Reading the samples again would not do: ``DataLoader`` workers would augment them differently.
+
+``GradientChecker`` begins each *attempt* at a step with ``record``, or with ``replay`` to check suspicious
+gradients. For each batch, ``ElasticLoader`` then calls ``read``, ``on_read`` and ``on_delivery``. A tensor's
+*version* is PyTorch's count of its in-place changes.
 """
 
 from __future__ import annotations
@@ -68,6 +72,7 @@ class Recording:
             stream.readinto(view)
 
         generators, plain, extra = decode(read_into, len(content), len(content))
+        # A key begins with the loader's number. The peer's positions differ, so match only that number.
         by_loader = {key.split()[0]: batch for key, batch in self.batches.items()}
         own = {key: by_loader.get(key.split()[0]) for key in plain}
         batches = from_plain(plain, lambda: own)

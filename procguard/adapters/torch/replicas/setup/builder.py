@@ -145,12 +145,15 @@ class ReplicaBuilder:
             keeps_order = seed is None and sampler.shuffle
             seed = sampler.seed if seed is None else seed
             loader = with_sampling(loader, batch_size=loader.batch_size, shuffle=sampler.shuffle)
+        # A seed of None takes the order from the loader's generator, which the replicas share only through
+        # their initial heal.
         if seed is None and not manager.syncs_at_start and isinstance(loader, DataLoader):
             if generator_seed(loader) is not None:
                 _log.warning(
                     "With init_sync=False, replicas cannot share the loader's generator; pass seed instead"
                 )
             seed = 0
+        # A custom batch sampler may already give each rank its own batches, which must not be divided again.
         loader = with_rank_batches(loader, self.parallelism.data_ranks)
         elastic = ElasticLoader(
             manager,
@@ -160,6 +163,7 @@ class ReplicaBuilder:
             group_world_size=self.parallelism.data_ranks,
             **options,
         )
+        # Shuffle as the script's ``DistributedSampler`` would have.
         if keeps_order and seed is not None and isinstance(elastic.sampler, ElasticSampler):
             elastic.sampler.follow(seed, partial(DistributedOrder, len(elastic.dataset)))
         elif seed is None and manager.order_seed is not None and dist.is_initialized():
@@ -178,6 +182,7 @@ class ReplicaBuilder:
         """Enable checkpoints and ``verify_heals``, and load the state. Returns whether a peer had it."""
         if manager.has_checkpoints:
             manager.start_checkpoints(state)
+        # ``essential`` names the state whose difference after a heal is an error instead of a warning.
         manager.verify_heals(state.model.model, optimizers, essential, epoch)
         manager.start_gradient_checks(
             state.model.model, self.options.check_outliers, self.options.audit_every

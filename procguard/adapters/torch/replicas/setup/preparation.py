@@ -1,4 +1,8 @@
-"""``prepare``: makes a model, optimizer and data loader fault tolerant in one call."""
+"""``prepare``: makes a model, optimizer and data loader fault tolerant in one call.
+
+It checks the arguments, joins the job, registers the named *parts* of the state that heals and checkpoints
+carry, and wraps the script's objects. Only then does ``builder.start`` load a checkpoint or a peer's state.
+"""
 
 from __future__ import annotations
 
@@ -161,6 +165,7 @@ def prepare(
         saved_optimizer, covered = register_parts(manager, whole, optimizers)
         elastic = None if loader is None else builder.loader(manager, loader)
         sampler = None if elastic is None else elastic.sampler
+        # A script that loads its own data may give all replicas the same batches, which this check warns of.
         duplicates = DuplicateData(manager) if sampler is None and manager.has_peers else None
         # With several models, gradients are reduced after the backward pass, so that all replicas reduce the
         # models in the same order.
@@ -172,6 +177,8 @@ def prepare(
         managed = [
             schedule for schedule, interval in schedulers if schedule is not None and interval != "manual"
         ]
+        # The optimizer wrappers advance the ``managed`` schedulers. ``DiscoveredState`` finds and saves those
+        # that the script steps itself. ``PreparedStep`` makes the updates of all optimizers one commit.
         discovered = DiscoveredState(manager, optimizers, managed)
         shared = PreparedStep(manager, [*wrapped.values()], optimizers, sampler, discovered, duplicates)
         committing = _wrap_optimizers(manager, optimizers, schedulers, shared)
@@ -182,6 +189,7 @@ def prepare(
         # ``saved`` already checkpoints the ``covered`` parts. Mapping them to None prevents a second copy.
         state = ManagerState(saved, sampler, dict.fromkeys(covered))
         builder.start(manager, state, optimizers, sorted(manager.own_parts), epoch)
+        # After a resume, the rest of the script's setup runs again. The first step undoes what it changes.
         builder.keep_resumed_state(manager, optimizers, manager.script_parts)
         if manager.current_step():
             discovered.resumed()

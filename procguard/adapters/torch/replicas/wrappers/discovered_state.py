@@ -126,6 +126,7 @@ class DiscoveredState:
         self._scaler_snapshots = [] if committed else [scaler.state_dict() for scaler in self._scalers]
         if committed and self._pending_states:
             self._search()
+            # A scaler's state keeps waiting, because ``use_scaler`` may still identify its owner.
             for name in [name for name in self._pending_states if not name.startswith("scaler")]:
                 _log.warning("The script has no %s any more; its state is dropped", name)
                 del self._pending_states[name]
@@ -159,6 +160,7 @@ class DiscoveredState:
             if not isinstance(scheduler, ReduceLROnPlateau) or synced == scheduler.last_epoch:
                 continue
             self._synced_last_epochs[name] = scheduler.last_epoch
+            # Each replica has stepped this scheduler with its own metric, so their decisions may differ.
             groups = scheduler.optimizer.param_groups
             own = [float(getattr(scheduler, field)) for field in PLATEAU_FIELDS]
             own += [float(group["lr"]) for group in groups]
@@ -233,6 +235,7 @@ class DiscoveredState:
     def _may_have_new_scheduler(self) -> bool:
         """Return whether a search is due, because a scheduler is gone or a rate has changed unexplained."""
         snapshot = self._snapshot
+        # A managed scheduler that has stepped explains any change of the rate.
         if snapshot is None or snapshot.managed_last_epochs != [
             _last_epoch(scheduler) for scheduler in self._managed
         ]:

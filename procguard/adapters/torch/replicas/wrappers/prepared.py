@@ -3,6 +3,10 @@
 The base classes in ``gradients`` do the averaging and the update. If ``prepare`` has a loader, ``sampler`` is
 its schedule, and fetching a batch starts each step. Otherwise ``sampler`` is None, and the step starts in
 ``manager.steps()`` (see ``is_in_iteration``), in ``zero_grad`` or in the forward pass.
+
+All optimizers of one ``prepare`` call share a ``PreparedStep``, which commits their updates together, and
+then calls ``advance_scheduler``. A model's ``_averaged`` holds the parameters whose gradients it averages.
+For speed, the base class *mutes* most gradients, which then do not call ``_on_gradient``.
 """
 
 from __future__ import annotations
@@ -240,6 +244,8 @@ class PreparedOptimizer(Optimizer):
             )
         if len(models) > 1:  # a step need not use every model
             used = self._parameters_with_grad()
+            # ``others`` returns the parameters that a model does not average, so keep the models that own
+            # one.
             models = [model for model in models if len(model._averaged.others(used)) < len(used)]
         if any(model.has_reduced() for model in models):
             unknown = loop_of(self.manager).models.not_averaged(parameters_of(self))
