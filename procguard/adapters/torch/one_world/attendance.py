@@ -123,6 +123,7 @@ class Attendance:
             self._session.skip_step(step)
             return
         if self.has_skipped:
+            # The ranks have trained different numbers of steps since they last ended one together.
             (step,) = self._ranks.begin_max([step])()
         self._session.end_step(step, copies_in_background=True)
 
@@ -196,6 +197,7 @@ class Attendance:
             absent, at_this_step = (store.add(key, 0) for key in absence.counters)
             # True if all ranks are absent, and some have left at another step than this rank.
             proposal = str(at_this_step < absent == self._ranks.size)
+            # This writes only if the key is unset, and returns the stored value either way.
             decision = store.compare_set(f"different/{absence.epoch}/{self._votes}", "", proposal)
             for key in absence.counters:
                 store.add(key, -1)
@@ -218,6 +220,7 @@ class Attendance:
                     since = time.monotonic()
 
     def _discard(self, call: _Call, is_back: threading.Event) -> None:
+        """Answer a call by discarding its vote, unless the training thread comes back to cast it."""
         if self._has_begun_pass and call.step > self._left_at_step:
             self._has_begun_pass = False
             is_back.wait(FIRST_UPDATE_S)

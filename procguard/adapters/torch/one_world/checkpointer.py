@@ -116,6 +116,7 @@ class Checkpointer:
         )
         given = _unwrap_and_validate(model, optimizer, state, loader)
         declared = list(given.objects.values())
+        # This only warns of objects that training changes, but that the script has not passed.
         self._forgotten = ForgottenState(
             given.root, [given.model, given.scaler, *given.optimizers, *declared]
         )
@@ -128,6 +129,7 @@ class Checkpointer:
                 options,
                 job,
                 _settings_of(job.model, given.objects, given.loaders),
+                # Each rank has its own data position, which no other rank's snapshot can replace.
                 needs_every_rank=loop is not None,
                 stop_signals=stop_signals,
                 timeout=timeout,

@@ -10,6 +10,11 @@ repeats the epoch's hooks, and ``_begin_batches`` returns the loaders to the sav
 ``DataPosition`` has to see each ``iter`` and ``next`` of the loaders inside ``fetching``, so that a resume
 can repeat them. Lightning's fetcher starts and stops its profiler around each ``next``, which is why those
 two methods are wrapped.
+
+Saving and loading belong to ``TrainerSession``, whose constructor calls ``load`` if there is a saved state.
+Its ``is_resuming`` is then true until the end of ``returning``, which loads the state again to undo the
+repeated hooks. Lightning's ``restarting`` refers to its own resume from ``ckpt_path`` instead. Lightning
+counts the batches that have begun as ``ready``: ``current`` in this epoch, and ``total`` in all.
 """
 
 from __future__ import annotations
@@ -73,6 +78,8 @@ def is_training(trainer: Any, *_: Any, **__: Any) -> bool:
 
 def follow(run: Method, trainer: Any, training: Training | None, *args: Any, **kwargs: Any) -> Any:
     """Call ``Trainer._run`` for ``fit``."""
+    # The script can use ``trainer.strategy.manager`` as it can with replicas. ``training`` is None if this
+    # ``fit`` is not saved.
     manager = OneWorldManager(lambda: trainer.global_step, has_checkpoints=training is not None)
     with offering(manager, trainer.strategy), ExitStack() as patches:
         if training is not None:
@@ -196,6 +203,7 @@ class _Loop:
         self._position.follow(self._loaders)
         original()
         self._position.begin_epoch()
+        # Lightning calls ``iter`` later in ``setup_data``, so ``fetching`` stays open until that returns.
         rest_of_setup.enter_context(self._position.fetching())
 
     @property
@@ -376,6 +384,7 @@ class _Loop:
                 saved["ranks"],
                 trainer.world_size,
             )
+            # Keep the same fraction of the epoch, but leave it a batch, and resume at the start of a step.
             batches = min(
                 position["batches"] * saved["ranks"] // trainer.world_size, self._fit.max_batches - 1
             )
@@ -392,6 +401,8 @@ class _Loop:
             iter(fetcher)
             return fetches()
 
+        # If the setup's ``iter`` has prefetched a batch, ``begun`` lets the replay continue that iterator,
+        # because a generator cannot start over.
         fetcher.fetched = len(getattr(fetcher, "batches", ()))
         source = Source(iterate, iterate, begun=fetches() if fetcher.fetched else None)
         self._position.return_to(position, self._loaders, source)
@@ -402,6 +413,7 @@ class _Loop:
         """Run one batch. First end the previous step, unless its gradients are still accumulating."""
         trainer = self._trainer
         engine = self._trainer.strategy.model
+        # DeepSpeed accumulates by its own count of batches.
         if trainer.strategy.handles_gradient_accumulation and hasattr(engine, "micro_steps"):
             is_accumulating = engine.micro_steps % engine.gradient_accumulation_steps()
         else:

@@ -66,6 +66,8 @@ class CheckpointHooks:
         if not owners:
             return HooksRecord(checkpoint=None, failed=self._failed)
         attributes = AttributeBackup([self._trainer.lightning_module, *(owner for _, owner in owners)])
+        # Copying a large state for every snapshot is too slow. Later calls detect a change of it, but cannot
+        # undo it.
         tensors = self._back_up_tensors(may_copy_large=self._is_first_call)
         self._is_first_call = False
         checkpoint = self._live_checkpoint()
@@ -170,6 +172,7 @@ class CheckpointHooks:
         trainer = self._trainer
         module = trainer.lightning_module
         loops = ("fit_loop", "validate_loop", "test_loop", "predict_loop")
+        # An *engine*, such as DeepSpeed, keeps its own shards, which the hooks do not receive.
         is_whole = engine_state(trainer.strategy.model, []) is None
         optimizers = [optimizer for optimizer in trainer.optimizers if is_whole and not is_sharded(optimizer)]
         checkpoint = {

@@ -3,6 +3,15 @@
 ``Checkpointer`` and the trainer front ends each use one per training. It connects the ``Snapshotter`` with
 the NaN watch, the resume check, stop signals and Ctrl-C. In each step, the ranks *vote*: an all-reduce of a
 few flags decides whether they all save or stop.
+
+A front end calls ``finish_resume`` once. In each step, it calls ``batch_fetched``, optionally ``vote``, and
+``end_step``. A rank that has run out of batches *discards* the vote (see ``attendance``), and then no rank
+saves that step.
+
+``NanWatch`` keeps NaN weights from being saved. ``ResumeCheck`` compares a repeated step with its
+fingerprint. ``ScriptNumbers`` warns of variables that a restart has reset, and ``DeviceWaits`` measures
+stragglers. The first Ctrl-C is *pending* until the step ends. A second one is *urgent*, and skips the final
+checkpoint.
 """
 
 from __future__ import annotations
@@ -173,6 +182,7 @@ class Session:
             raise self._snapshots.mismatch_error(str(error)) from None
 
     def _rehearse(self, reader: Reader) -> list[str]:
+        """Validate the first snapshot as a resume would, without loading it. Return what it lacks."""
         return self._state.rehearse(reader.skeleton, partial(reader.read, model=self._state.model))
 
     def _load(self, resumed: Resumed) -> None:
@@ -250,6 +260,7 @@ class Session:
 
     def discard_vote(self) -> None:
         """Let the other ranks continue without saving their step. This does not wait for them."""
+        # Collect the previous vote before the next one begins.
         self.is_vote_discarded()
         self._snapshots.vote(None)
 
@@ -297,6 +308,7 @@ class Session:
         error = sys.exc_info()[1]  # a script may call this in a ``finally`` block
         updates = self._updates
         is_complete = error is None and not (self._wants_stop or self._ctrl_c.was_raised)
+        # Without optimizer hooks, the error may have interrupted an update, so assume that it has.
         updates.is_unsaved |= isinstance(error, Exception) and not updates.are_visible
         if isinstance(error, Exception) and not (self._is_closed or updates.is_unsaved):
             warn_of_unfinished_step(self.step)

@@ -8,6 +8,10 @@ interrupted epoch, and its first ``_fetch`` returns the loader to the saved batc
 
 ``DataPosition`` has to see each ``iter`` and ``next`` of the loader inside ``fetching``, so that a resume can
 repeat (*replay*) them.
+
+Saving and loading belong to ``TrainerSession``, whose constructor calls ``load`` if there is a saved state.
+Its ``is_resuming`` is then true until the end of ``returning``, which loads the state again to undo the
+repeated hooks. The Trainer's *own* resume is ``resume_from_checkpoint``, which a script may use as well.
 """
 
 from __future__ import annotations
@@ -171,6 +175,7 @@ class Loop:
         self._patches = patches
         self._position = DataPosition(report_progress)
         self._listening = patches.enter_context(ExitStack())
+        """Keeps ``fetching`` open around the Trainer's ``iter`` call, which has no hook of its own."""
         # ``_first_epoch`` is the epoch at which this process begins to train. In the current epoch,
         # ``_skipped`` counts the batches that the Trainer's own resume has left out, and ``_batches`` those
         # fetched since.
@@ -223,6 +228,7 @@ class Loop:
         excluded += [
             dataset for dataset in (trainer.train_dataset, trainer.eval_dataset) if isinstance(dataset, list)
         ]
+        # Discovery skips the ``excluded`` objects, and saves these attributes even if they do not change.
         always = [(trainer, name) for name in self.ALWAYS_RESTORED]
         always += [(trainer.state, name) for name in ALWAYS_RESTORED_OF_STATE]
         if isinstance(adapters := getattr(trainer.model, "peft_config", None), dict):
@@ -322,6 +328,7 @@ class Loop:
 
     @property
     def _is_between_epochs(self) -> bool:
+        """Whether the saved training had finished at the end of an epoch, so that the next has not begun."""
         saved = self._saved
         return saved["finished_at"] is not None and not (saved["skipped"] or saved["position"]["batches"])
 
@@ -346,6 +353,8 @@ class Loop:
             self._skipped = 0
         if self._session.is_resuming:
             self._batches = self._saved["position"]["batches"]
+            # With this option, the Trainer would count the epoch's batches from 0. ``_return_to_position``
+            # restores it.
             self._ignores_data_skip = args.ignore_data_skip
             args.ignore_data_skip = False
         self._position.follow([loader])
@@ -354,7 +363,7 @@ class Loop:
 
     def _end_epoch(self) -> None:
         trainer = self._trainer
-        if self._session.is_resuming:  # other ranks have no step left in this epoch
+        if self._session.is_resuming:  # a new number of ranks can leave no step in this epoch
             self._return_to_position()
         # If training stops inside an epoch, keep the position, from which a longer training can continue.
         if not trainer.control.should_training_stop or self._skipped + self._batches >= self._epoch_length:
@@ -370,6 +379,7 @@ class Loop:
         self._end_step()
         batches = self._followed(iterator if self._iterator is None else self._iterator)
         result = original(batches, *args, **kwargs)
+        # ``get_batch_samples`` returns the step's batches first.
         self._batches += len(result[0])
         self._has_fetched = True
         for batch in result[0]:

@@ -7,6 +7,10 @@ includes the validation and the top of the next epoch. A resume runs that top ag
 ``EpochMachine`` keeps the phase and the counters. ``Attendance`` ends each step together with the other
 ranks, whose *passes* (iterations over the loader) may have other lengths. While ``loaders.saved`` is set, a
 resumed script has not yet returned to its saved batch.
+
+``Session`` saves and loads the job's state, and calls ``save`` and ``load`` for this part. ``step`` counts
+this rank's updates, and ``_job_step`` adds those that only its peers have trained. ``session.step`` is the
+last step that all ranks have ended together. ``ForgottenState`` only warns of objects that are not saved.
 """
 
 from __future__ import annotations
@@ -176,6 +180,8 @@ class EpochLoop:
         if self.loaders.saved is None:
             self._machine.epoch = start
         elif self._stays_out_of_loop():
+            # The script had stopped early, and was interrupted after its loop. Yield no epoch, so that only
+            # the rest of it runs.
             stop = self._machine.epoch
             self._session.announce_early_exit()
             self._record_end_at_exit()
@@ -206,6 +212,7 @@ class EpochLoop:
                 )
             is_followed = self._machine.has_epoch_read_loader
             self._end_epoch()
+            # No request for a batch will end this step.
             if self.is_step_complete and not is_followed:
                 self._end_unfollowed_epoch()
         self._finish()
@@ -290,6 +297,7 @@ class EpochLoop:
 
     def pass_continues(self, *, may_evaluate: bool = False) -> None:
         if self._attendance.come_back(self._machine.epoch, self._job_step, may_evaluate=may_evaluate):
+            # The last epoch's passes had different lengths, so all ranks now end a step together.
             self._machine.peers_wait()
 
     def end_step(self, *, is_inside_pass: bool = False) -> None:
@@ -407,6 +415,7 @@ class EpochLoop:
             # An absent rank can make a step be skipped, so repeat until all ranks have ended one together.
             while self._has_unsaved_steps:
                 self.end_step()
+            # Once the session is closed, ``close_after_error`` below merely detaches the loop.
             self._session.close()
         finally:
             self.close_after_error()
