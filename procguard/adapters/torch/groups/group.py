@@ -183,6 +183,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         return self._confirm_and_sum(step, None, None)
 
     def _confirm_and_sum(self, step: int, totals: Any, may_block: timedelta | None) -> GroupWork[Any]:
+        # ``InPlace`` is an all-reduce on the ring itself, here without a checksum of the shapes (0).
+        # ``TrainingManager`` passes ``totals`` to have them summed without another collective.
         barrier = InPlace(step, "sum", 0, [np.empty(0) if totals is None else totals])
         return self._ring.announce(barrier, None, None, may_block)
 
@@ -201,6 +203,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         """
         flats = task.payload.flats
         step, op, digest, _ = announcement
+        # Register the task before it is launched, so that an abort fails it too.
         quorum.register(task)
         if quorum.may_use_ring and flats and RING_DTYPES.issuperset([flat.dtype for flat in flats]):
             in_place = InPlace(step, op, digest, [flat.numpy() for flat in flats])

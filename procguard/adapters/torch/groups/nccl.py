@@ -2,6 +2,12 @@
 
 Each quorum gets its own communicator. Any NCCL call can hang on a dead peer, so all calls run on background
 threads that can be abandoned.
+
+``allreduce`` hands the launch to ``_launcher``, which is a thread here. The ``CompletionWatcher`` then polls
+the operation, and calls ``on_complete`` with its error or None. The CUDA event ``ready`` follows the
+computation of the inputs, and ``done`` follows the all-reduce. A payload's ``flats`` are its flattened
+tensors. ``waiting`` marks time as spent waiting for peers, and ``interpreter_exit.delay`` keeps Python from
+shutting down during a call.
 """
 
 from __future__ import annotations
@@ -147,6 +153,7 @@ class NcclBackend:
         self._watcher.close(self._release_launcher)
 
     def _release_launcher(self) -> None:
+        """Offer the thread for reuse from its own queue, so that a thread that hangs is never reused."""
         self._launcher.call(partial(_idle_launchers.append, self._launcher))
 
     def _abort(self) -> None:
