@@ -240,6 +240,7 @@ class Capturer:
     def _tensor(self, tensor: torch.Tensor, path: KeyPath) -> Any:
         self._paths.append(path)
         self._tensors.append(tensor)
+        # This assumes the same tensors as last time. If that is wrong, ``capture`` traverses them again.
         return next(self._placeholders, None)
 
     def _describe_all(
@@ -270,6 +271,8 @@ class Capturer:
         shards = [entry.shard for entry in entries]
         nodes = [entry.node for entry in entries]
         keys = [shard.key for shard in shards]
+        # Store tied tensors once. An alias either shares the original's bytes (``same_as``), or takes its
+        # placeholder and has no shard at all (``references``).
         references = set()
         for index, first in aliases.items():
             tied = entries[index]

@@ -5,6 +5,11 @@ Tensors are stored as *chunks* (shards). The rank that saved a chunk is its *hol
 A *part* is all that one rank has saved. To fill a tensor, the reader finds the chunks that overlap this
 rank's shard, and copies each overlap. ``procguard.snapshots.format`` describes the nested lists (*nodes*) in
 which a part stores the structure of its state.
+
+A node is a plain value, or a list that begins with a tag, such as ``["ndarray", tensor node, dtype, shape]``.
+A tensor is identified by its ``key`` and its ``group``, the lowest rank that holds it, because ranks can save
+separate tensors under one key. A part's ``sources`` are the ranks that wrote its replicated chunks.
+``Destinations`` chooses the live or new tensor into which each saved tensor is read.
 """
 
 from __future__ import annotations
@@ -245,6 +250,8 @@ class Reader:
             return target
         for holder, chunk, spans in covering:
             box = _narrow_to(data, spans, offsets)
+            # Read directly into the target if the chunk has exactly its layout. Otherwise, a copy converts
+            # it.
             is_plain = box.is_cpu and box.is_contiguous() and not (box.is_conj() or box.is_neg())
             if is_plain and tuple(box.shape) == chunk.sizes and box.dtype == dtype_named(chunk.dtype):
                 self._read_into(holder, chunk, bytes_of(box))

@@ -7,6 +7,9 @@ to the next if any rank finds it damaged.
 
 A *session* is the random ID of one attempt, with which the names of its snapshots begin. A checkpoint is
 *staged* while the ranks write it, and *published* once it is complete.
+
+The *resume check* compares the first repeated step with the fingerprint that the failed attempt recorded of
+it. An interrupted step has only part of a fingerprint.
 """
 
 from __future__ import annotations
@@ -122,6 +125,7 @@ class Resumption:
             outcome = self._ranks.run_on_all_ranks(attempt)
             problems = self._ranks.gather(outcome if isinstance(outcome, str) else None)
             if not isinstance(outcome, str) and not any(problems):
+                # Only an untrusted candidate can be newer than the best one.
                 if (newest := max(candidate.step for candidate in candidates)) > best.step:
                     self._warn(
                         f"Skipping the snapshot of step {newest}: the last {RESUMES_MAX} restarts from it "
@@ -219,6 +223,7 @@ class Resumption:
 
     def _consolidate(self, *, may_restore: bool) -> None:
         """Bring a snapshot to the ranks that lack it, or else write it to disk, where all can read it."""
+        # Only the first rank of each node has a list of mirrors, and acts for its node.
         snapshots = [] if self._mirrors is None else list(self._snapshots.values())
         consolidation = Consolidation(self._directory, self._ranks, snapshots, self._mirrors or [])
         step = consolidation.run(self._memory if may_restore else None, awaits_any_node=self._is_only_replica)

@@ -12,6 +12,12 @@ All ranks of a replica make the same calls. A typical step is::
     step_ended()          # takes a snapshot or checkpoint, depending on the flags
 
 This module puts the calls in order. The packages ``resuming`` and ``saving`` do the work.
+
+``Voter`` runs the all-reduce, and turns the agreed flags into a ``Plan``. Its ``record_...`` methods pass a
+rank's failure to the others in the next vote. ``BufferPool`` provides the buffer, ``LiveState`` *captures*
+the state (finds its tensors), ``Copier`` copies them, and ``DiskWrites`` writes checkpoints. ``Protection``
+exists only with ``check``: it warns of a failed snapshot, and retries at growing intervals. ``memory.link``
+is the connection to the launcher, or None.
 """
 
 from __future__ import annotations
@@ -94,7 +100,7 @@ class Snapshotter:
 
     Attributes:
         files: the open files of the checkpoint that was loaded.
-        reached_step: see ``Resumption``.
+        reached_step: the highest step that the previous attempt has left a trace of, to report lost steps.
         launcher: the connection to ``procguard-run``, if there is one.
         just_saved: what the last ``step_ended`` has saved, if anything.
         may_save: called with the step before it is saved. If it returns False, the snapshot is skipped.
@@ -127,6 +133,8 @@ class Snapshotter:
         self._memory = memory = SnapshotMemory(directory, ranks, self._on_restart, self._resources)
         self._writes = writes = DiskWrites(directory, options.keep_checkpoints, memory.link)
         job = job or Job(ONE_REPLICA, memory.job_ids)
+        # All ranks label their snapshots with the same start time, by which a resume finds the latest
+        # attempt.
         job = replace(job, since=ranks.gather(time.time())[0])
 
         self._claim = DirectoryClaim(directory, ranks, job, replica, writes.status)
@@ -200,6 +208,7 @@ class Snapshotter:
         loader.model.compare_optimizers(ranks.gather)
         self._claim.check()
         with ExitStack() as stack:
+            # ``neighbors`` are the ranks of this node. The first of them handles the node's mirrors.
             mirrors = memory.held_mirrors(stack) if ranks.rank == memory.neighbors[0] else None
             resumption = Resumption(
                 self.directory, ranks, memory, mirrors, is_only_replica=loader.is_only_replica
@@ -297,6 +306,8 @@ class Snapshotter:
         if buffer is not None or decision.write_checkpoint:
             self._save(step, buffer, decision)
         elif self._voter.is_comparison_due:
+            # Tensors that are equal on all ranks are stored once. The final checkpoint may be unable to
+            # compare them, and then relies on this result.
             self._state.compare_replicated_tensors(step, serial)
         return agreed.wants_stop
 
@@ -458,6 +469,7 @@ class Snapshotter:
         except CaptureFailed as failure:
             assert self._protection is not None
             self._protection.failed(failure)
+            # The live state is unreadable, so write the newest snapshot instead.
             write(None, is_complete=False)
 
     def announce_early_exit(self) -> None:

@@ -8,6 +8,9 @@ A node that has the whole model can also write one alone, but the other ranks' o
 A *part* is one rank's share of a snapshot, and a *mirror* is the copy of a node's parts on another node. A
 departing node announces with a *marker* file that it is *staging* (writing) its parts. A snapshot is
 *suspect* if restarts from it have repeatedly failed.
+
+To *publish* is to turn the staged parts into a complete checkpoint. A *session* is the ID of the attempt that
+took a snapshot. ``gather(None)`` serves as a barrier.
 """
 
 from __future__ import annotations
@@ -115,6 +118,7 @@ class SnapshotRecovery:
         nodes = memory.nodes
         survivors = {rank: holding.writer for holding in holdings for rank in holding.own}
         holders = {rank: holding.writer for holding in holdings for rank in holding.mirrored} | survivors
+        # ``nodes`` has one entry per rank, so this requires every part, and an unchanged number of ranks.
         if not size == len(holders) == len(nodes) or _is_suspect(holdings):
             return False
         writer_on = {nodes[holding.writer]: holding.writer for holding in holdings}
@@ -139,6 +143,7 @@ class SnapshotRecovery:
         is_published = partial(self._on_rank_0, lambda: directory.has_step_or_later(step))
         if is_published():
             return True
+        # An ``absent`` rank's node is gone. The rank is also ``missing`` if no mirror has its part.
         absent = set(range(size)).difference(*(holding.own for holding in holdings))
         missing = _missing(holdings)
         own = self._own.get(name)

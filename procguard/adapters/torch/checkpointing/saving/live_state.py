@@ -5,6 +5,10 @@ errors, and digests of the tensors that should be replicated, since equal tensor
 Finally, each rank lays out its share of the tensors, and builds the snapshot's metadata.
 
 A frozen parameter keeps its *content ID* while it is unchanged, so that it is hashed and copied only once.
+
+A *shard* is this rank's piece of a tensor, and a *chunk* is a shard that the ``Planner`` has chosen this rank
+to store. ``Replication`` compares the digests, and is None if the tensors cannot diverge. A ``gather``
+function returns every rank's value, or None if the ranks could not communicate.
 """
 
 from __future__ import annotations
@@ -144,6 +148,7 @@ class LiveState:
         if self._store is None or not waits_for_ranks:
             return self._capture(step, serial, lambda _: None)
         ranks = self._ranks
+        # A collective would hang if a rank has already exited, so the ranks meet in the store instead.
         name = f"procguard/final/{self._memory.session}-{serial}"
         return self._capture(
             step, serial, partial(gather_if_all_arrive, self._store, ranks.rank, ranks.size, name)
@@ -180,6 +185,7 @@ class LiveState:
     def _capture(self, step: int, serial: int, gather: Gather) -> CapturedState:
         replication = self._replication
         parameters = self._model.parameters.values() or self._model.model.parameters()  # cached by a read
+        # The script may still be writing to the state on another CUDA stream.
         cost_s = self._side_streams.wait(parameters)
         began = time.perf_counter()
         try:
@@ -200,6 +206,7 @@ class LiveState:
             )
         except Exception as error:  # the script's ``state_dict`` methods can raise anything
             if self._shares_errors:
+                # The other ranks wait in this exchange, which raises ``CaptureFailed`` on all of them.
                 self._exchange(_Outcome({}, error=error_text(error)), gather, error)
             raise
         arrived = time.perf_counter()

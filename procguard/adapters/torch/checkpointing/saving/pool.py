@@ -115,6 +115,7 @@ class BufferPool:
         survives_restart = self._memory.link is not None
         if resumed is not None and self._memory.link is not None:
             self._memory.link.announce_resume()
+        # The least important buffers come first. The mirrored snapshot follows, and the resumed one is last.
         importance = [(buffer.slot is self._resumed_slot, buffer is mirrored) for buffer in self.buffers]
         order = sorted(range(len(self.buffers)), key=importance.__getitem__)
         num_unused = len(order) - self._num_buffers(resumed)
@@ -128,9 +129,11 @@ class BufferPool:
             )
         self.schedule = Schedule(
             order[num_unused:],
+            # With 0, snapshots are taken only for checkpoints.
             self._options.snapshot_every if survives_restart else 0,
             self._options.checkpoint_every,
             time.monotonic() - checkpoint_age_s,
+            # The schedule adds this buffer once a rank needs mirrors.
             spare=order[0] if self.mirroring else None,
             mirrored=self.buffers.index(mirrored) if mirrored else None,
             overhead=self._overhead,
@@ -192,6 +195,7 @@ class BufferPool:
     def _num_buffers(self, resumed: Resumed | None) -> int:
         link = self._memory.link
         wanted = self._options.num_buffers(survives_restart=link is not None)
+        # The launcher clears ``has_buffers`` after the node has run out of memory.
         if link is None or link.has_buffers:
             return wanted
         # The launcher has left this snapshot in memory because it could not write it, so it is the only copy.
