@@ -6,6 +6,10 @@ Lightning's loops, schedulers and loggers count only committed steps.
 Fetching a batch starts the step, and may heal. The commit happens at the end of the optimizer's closure, the
 last point before the update. ``self._replica`` builds the Manager and the loader, ``self._loops`` reaches
 into Lightning's private loops, and ``self._writer`` lets one replica write Lightning's own checkpoints.
+
+The other replicas keep each requested write pending until the next commit, so that ``_writer.flush`` can run
+it if the writer has failed. ``self._timers`` makes time-based checkpoints and validations fall on the same
+step on all replicas. ``self._collectives`` warns that the script's own collectives cover only one replica.
 """
 
 from __future__ import annotations
@@ -183,6 +187,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._lr_schedule_steps = inf if self._estimated_total_steps is None else self._estimated_total_steps
 
     def count_steps(self, estimate: float) -> float:
+        """Correct Lightning's ``estimated_stepping_batches`` for data that is divided among replicas."""
         trainer = self._trainer
         if self._manager is None or trainer.max_epochs == -1 or trainer.train_dataloader is None:
             return estimate if self._estimated_total_steps is None else self._estimated_total_steps
@@ -192,6 +197,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         orders = [loader.sampler.order for loader in loaders]
         fixed = self._replica.options.global_batch_size
         replicas = 1 if fixed else self._expected_replicas()
+        # Each loader's samples per epoch and per step. ``share_size`` is one replica's samples per step.
         sizes = [(order.dataset_size, fixed or order.share_size * replicas) for order in orders]
         limit = trainer.limit_train_batches
         max_steps_per_epoch = limit // trainer.accumulate_grad_batches if isinstance(limit, int) else inf
@@ -248,6 +254,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         # that.
         self._trainer.should_stop |= loops.take_early_stop() and self._is_first_fit
         self._is_first_fit = False
+        # Lightning will run the epoch's start hooks again, although the loaded state has their effects.
         if loops.resumes_within_epoch:
             self._replica.before_epoch_hooks(manager, optimizer, StateFns(loops.load, loops.checkpoint_state))
         self._has_started_training = True
@@ -391,6 +398,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         """Compute the step's gradients and commit, or raise ``_StepNotCommitted`` to prevent the update."""
         loss = closure()
         self._retry_batch = None
+        # Lightning counts one batch per step here, so this replica's further batches run inside the closure.
         while self._has_global_batch and loss is not None and not self._has_all_batches:
             loss = self._loops.accumulate_extra_batch(self._loops.fetch(), optimizer)
         if loss is None and (self.manager.has_peers or self._has_global_batch):
@@ -506,6 +514,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         Lightning's own check runs only on global rank 0. This one runs on every replica, so that none of them
         reuses the name of an earlier run's checkpoint.
         """
+        # A file that a peer has just written for this step is the same checkpoint, and keeps its name.
         is_taken = str(filepath) in self._writer.requested or (exists and not self._is_written(filepath))
         return bool(is_taken if self.world_size == 1 else all_gather_values(is_taken)[0])
 
