@@ -9,6 +9,10 @@ raises ``CollectiveMismatch`` if the header that it receives differs from the on
 
 One thread at a time uses a ring. A ``Payload`` is a private copy of the caller's buffers, so an aborted
 collective leaves them unchanged.
+
+There are three kinds of collective. A ``Payload`` holds the NumPy arrays of an ordinary all-reduce. The
+PyTorch process groups use ``InPlace`` for CPU tensors and barriers, and ``Announcement`` if Gloo or NCCL
+carries the data. ``payload.step`` is the training step, whereas ``Ring._step`` is the ring step.
 """
 
 from __future__ import annotations
@@ -356,6 +360,7 @@ class Ring:
 
 
 def _divided(arrays: Sequence[NDArray[Any]], segments: int) -> list[NDArray[Any]]:
+    """Cut the arrays into views of at most ``segments`` full segments. An empty array keeps one view."""
     parts = []
     for array in arrays:
         size = segments * SEGMENT_BYTES_MAX // array.itemsize
