@@ -3,6 +3,11 @@
 This module imports no framework. It patches a framework's ``Trainer`` once the script has imported it. A job
 with replicas then gets ProcGuard's trainer or strategy. Any other job keeps the framework's own loop, which
 ``adapters.torch.one_world`` follows. ``mode`` decides which it is.
+
+Both sets of patches are always installed, and each wrapper tests the mode when it is called. ``_followed``
+and ``_follow_lightning`` act without replicas, and ``_once_per_directory`` acts with a Manager. A *training*
+is one call of ``train`` or ``fit``. ``tracker_scope`` makes experiment trackers continue their runs after a
+restart.
 """
 
 from __future__ import annotations
