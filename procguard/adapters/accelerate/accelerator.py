@@ -3,6 +3,10 @@
 It collects the objects that the script prepares, and joins the job once it has a model, an optimizer and a
 loader. The prepared loader then calls ``begin_step`` before each batch, and the prepared optimizer calls
 ``commit_step`` before each update. One elected replica writes checkpoints and logs.
+
+The other replicas keep each requested write pending until the next commit, so that ``_writer.flush`` can run
+it if the writer has failed. The loader's ``sampler`` assigns each step's batches, and ``has_all_batches``
+means that the script has received the last of them.
 """
 
 from __future__ import annotations
@@ -276,6 +280,7 @@ class Accelerator(accelerate.Accelerator):
         if seed is None and generator_seed(self._train_loader.source) is None:
             seed = last_seed.value
         options: dict[str, Any] = {"seed": seed} | self._options
+        # ``commit_step`` commits for all optimizers, so the wrapped optimizer is not needed.
         manager, self._reducer, _, elastic = prepare(
             trained[0] if len(trained) == 1 else nn.ModuleList(trained),
             self._prepared_optimizers[0].optimizer,
@@ -547,6 +552,8 @@ class Accelerator(accelerate.Accelerator):
         whole = self._manually_sharded()
         all_ranks = self._writer.all_ranks
         with (
+            # Accelerate must write into the staging directory, and must not count this checkpoint a second
+            # time.
             replaced(config.__dict__, {"automatic_checkpoint_naming": False, "iteration": config.iteration}),
             staged(
                 self.manager, self._loader.elastic, path, all_ranks=all_ranks, keep_other_files=True
@@ -577,6 +584,7 @@ class Accelerator(accelerate.Accelerator):
             _log.warning("%s was not written by ProcGuard; the step count and the data start from 0", path)
         if config.automatic_checkpoint_naming and (number := checkpoints.checkpoint_number(path)) is not None:
             config.iteration = number + 1
+        # The checkpoint has given all replicas the same RNG state.
         reseed_rank(self.manager.current_step())
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:

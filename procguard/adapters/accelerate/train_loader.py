@@ -176,6 +176,7 @@ class TrainLoader:
         accelerator = self._accelerator
         elastic = self.elastic
         loop = loop_of(accelerator.manager)
+        # A script that counts steps has no epoch loop that must catch up.
         if loop.position.uses_steps:
             self._next_epoch = elastic.epoch
         elif loop.driver.can_restart:
@@ -189,6 +190,7 @@ class TrainLoader:
         self._next_epoch = epoch + 1
         self.is_catching_up = elastic.epoch != epoch
         while self._must_finish_step or (elastic.epoch == epoch and not self._has_stopped()):
+            # The step has had all its batches but is still open, so the script has not stepped its optimizer.
             if elastic.sampler.is_serving_step() and elastic.sampler.has_all_batches:
                 raise UsageError(
                     "the training loader's last batch was not trained on; call accelerator.backward(loss) "
