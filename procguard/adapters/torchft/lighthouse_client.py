@@ -198,7 +198,17 @@ class _Member:
 
     def _heartbeat(self, step: int) -> bytes:
         incarnation = self._client.welcome.incarnation
-        return encode(Heartbeat(self._token, incarnation, True, False, Phase.QUORUM, 0, step))
+        return encode(
+            Heartbeat(
+                self._token,
+                incarnation,
+                threaded=True,
+                stopped=False,
+                phase=Phase.QUORUM,
+                progress=0,
+                step=step,
+            )
+        )
 
 
 class _HeartbeatTransport(ZmqMemberTransport):

@@ -2,6 +2,11 @@
 
 ``ProcGuardTrainer`` sets the attributes that ``BaseTrainer`` declares. ``_manager`` is None outside
 ``train()``.
+
+Trainer runs all steps as one long epoch, and ``_epochs`` emits the real epoch events. ``_writer`` lets one
+elected replica write each checkpoint. ``_totals`` has the whole job's loss and work, and ``_held`` the
+modules that the trainer holds outside the model. ``_late_commit`` postpones a step's commit if the script's
+hooks may still repair non-finite gradients.
 """
 
 from __future__ import annotations
@@ -152,7 +157,7 @@ class BaseTrainer(Trainer):
         kwargs["train_dataloader"] = DataLoader([], generator=Generator())
         try:
             super()._run_epoch(*args, **kwargs)
-        except SkipEpochEnd:
+        except SkipEpochEnd:  # ``_epochs`` raises this to hide Trainer's duplicate ``on_epoch_end``
             pass
         except StopRequested:
             self.control.should_training_stop = True
@@ -160,7 +165,11 @@ class BaseTrainer(Trainer):
                 self._save_checkpoint(kwargs["model"], kwargs["trial"])
 
     def _maybe_log_save_evaluate(self, tr_loss: Any, grad_norm: Any, *args: Any, **kwargs: Any) -> None:
-        """End the epoch on request: first so that a checkpoint includes that, then for ``on_evaluate``."""
+        """Log, save and evaluate, and end the epoch if a callback has requested that.
+
+        The request is checked before the save, so that the checkpoint includes the epoch's end. It is checked
+        again afterward, because ``on_evaluate`` may make it too.
+        """
         if self._manager is not None:
             grad_norm = self._late_commit.end_step(grad_norm)
         args = tr_loss, grad_norm, *args

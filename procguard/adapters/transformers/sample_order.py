@@ -52,6 +52,7 @@ class TrainerDraws:
         """Return the sampler's items in an epoch. If its generators carry state, replay earlier ones."""
         self._seed = seed
         if self._is_stateless is None:  # a sampler that seeds its generator needs no earlier epochs
+            # The second pass starts where the first has left the generators.
             self._is_stateless = self._pass(0, self._initial) == self._pass(0, self._states())
         if self._is_stateless:
             return self._pass(epoch, self._initial)
@@ -180,6 +181,7 @@ class TorchrunOrder(TrainerOrder):
         self.batches_per_epoch = len(batches) // world_size if drops_last else -(-len(batches) // world_size)
         self.steps_per_epoch = -(-self.batches_per_epoch // layout.accumulation)
         self.global_batch_size = layout.accumulation * world_size * self.batch_size
+        # Round the epoch up to whole steps, so that no step spans two epochs.
         self.size = self.steps_per_epoch * self.global_batch_size
         self.has_equal_batches = True
 
@@ -192,6 +194,7 @@ class TorchrunOrder(TrainerOrder):
         return divmod(share // self.layout.lanes, self.steps_per_epoch * self.layout.accumulation)
 
     def samples(self, order: BatchOrder, place: BatchPosition) -> list[int]:
+        """Return the dataset indices of this rank's micro-batch at ``place``."""
         # A job that began in ``ElasticLoader``'s order keeps it, or its epoch would repeat and skip samples.
         if not self._follows_torchrun:
             ranks = order.group_rank, order.group_world_size
@@ -209,6 +212,7 @@ class TorchrunOrder(TrainerOrder):
         return self._batch(epoch, index % self._batches)
 
     def divide(self, shares: range, index: int, participants: int) -> Sequence[int]:
+        """Return the shares of a step that go to replica number ``index`` of ``participants``."""
         used = [n for n in shares if not self._follows_torchrun or self.locate(n)[1] < self.batches_per_epoch]
         if not self.layout.keeps_lanes:
             return [used[n] for n in GlobalBatch(len(used)).shares_for(0, index, participants)]

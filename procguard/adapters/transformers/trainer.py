@@ -8,6 +8,11 @@ replica.
 A *lane* is the data that one of the launched replicas would have under torchrun (see ``sample_order``). With
 a fixed global batch, the live replicas also train on the lanes of missing ones. ``_generations`` exists only
 for TRL's trainers that generate their own samples. ``BaseTrainer`` (in ``internals``) calls ``on_prepared``.
+
+Trainer's loop calls ``set_initial_training_values`` and ``on_prepared`` once. In each step, it calls
+``get_batch_samples``, and then ``training_step`` for each batch. A *share* is one micro-batch for each rank
+of a replica. One elected replica writes Trainer's checkpoints. The others keep each write pending until the
+next commit, and ``_writer.flush`` performs it if that replica has failed.
 """
 
 from __future__ import annotations
@@ -137,11 +142,14 @@ class ProcGuardTrainer(BaseTrainer):
         self._remaining_batches: list[Any] = []
         self._generations: Generations | None = None
         self._generated: list[Any] = []
+        """The generated inputs for each of ``_remaining_batches``, if there are ``_generations``."""
         self._lane_counts: list[Any] = []
+        """The loss divisor for each of ``_remaining_batches``, or empty if they all have the same."""
         self._step_losses: list[Any] = []
         self._calls_left = 0
         """How often Trainer's loop has yet to call ``training_step`` in this step."""
         self._single_replica_error: str | None = None
+        """Why this script cannot train with peers. Raised only once a peer is expected or joins."""
         self._is_nested = False
         """Whether ``training_step`` was called by this class rather than by Trainer's loop."""
         self._is_checkpoint_writer = True
@@ -226,6 +234,7 @@ class ProcGuardTrainer(BaseTrainer):
         self._data = data
         self._loader = data.loader
         max_steps = data.max_steps()
+        # ``data.torchrun`` is the sample order, if each step has the batches that it has under torchrun.
         if data.torchrun is not None and generates_samples(self):
             self._generations = Generations(self, data.torchrun, self._loader.sampler)
         loop_of(self.manager).batches_can_move = not generates_samples(self)
@@ -289,6 +298,7 @@ class ProcGuardTrainer(BaseTrainer):
         if resume_from_checkpoint:
             self._epochs.load(Path(resume_from_checkpoint))
             self._held.load(Path(resume_from_checkpoint), replica.rank)
+            # Without ProcGuard's data position in the checkpoint, derive it from the step number.
             if not resume_from(self.manager, self._loader, Path(resume_from_checkpoint)):
                 resume(self.manager, self._data.progress_at(self.state.global_step))
         self.manager.exclude_from_state_check(buffer_keys(self.model, "model"))
@@ -369,6 +379,7 @@ class ProcGuardTrainer(BaseTrainer):
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         if self._is_nested:
             return self._forward_and_backward(model, inputs, num_items_in_batch)
+        # This batch is only padding from ``get_batch_samples``.
         if 0 < len(self._remaining_batches) < self._calls_left:
             self._calls_left -= 1
             return torch.zeros((), device=self.args.device)
@@ -495,6 +506,7 @@ class ProcGuardTrainer(BaseTrainer):
         own = {name: getattr(self.state, name) for name in FIELDS_FROM_TRAINING_ARGS}
         load_progress(self, state[PROGRESS])
         self._epochs.resume(state.get(EPOCHS, {}))
+        # A stop by ``EarlyStoppingCallback`` still holds, unless the user has since raised ``max_steps``.
         self._has_stopped_early = own["max_steps"] <= self.state.max_steps and is_out_of_patience(self)
         if TOTALS in state:
             self._totals.load_state_dict(state[TOTALS])

@@ -70,12 +70,16 @@ class Part(Protocol):
 
 @dataclass(frozen=True)
 class ScriptObjects:
-    """Where discovery looks for the script's state. ``Attributes`` describes the fields."""
+    """Where discovery looks for the script's state."""
 
     roots: Callable[[], Mapping[str, Any]]
+    """Returns the objects from which the search starts, by name."""
     excluded: Sequence[Any] = ()
+    """Objects that are not searched, because they belong to the process or are saved in another way."""
     data: Collection[str] = ()
+    """The names of the roots that are datasets or collate functions, whose large members are not state."""
     always: Sequence[tuple[Any, str]] = ()
+    """Pairs of an object and the name of an attribute that is saved even if it has not changed."""
     rebuilds_caches: bool = False
     """Whether the script may count on a restart to rebuild its caches. A resume then lists what it sets."""
     is_restored: bool = True
@@ -116,10 +120,12 @@ class JobState:
         if self.engine is not None:
             self._declared[ENGINE_KEY] = declared_by(self.engine)
         elif model is not None:
-            # ``named`` optimizers are saved by parameter name. The ``others`` are saved by index for each
-            # rank.
+            # ``named`` optimizers are saved by the model's parameter names. The ``others`` cannot be, because
+            # they are sharded or custom, share a parameter, or train one outside the model. Each rank saves
+            # those by index.
             named, others = divide(model, optimizers)
         self.model = _model_state(model, named, self.engine, has_shards=others.has_shards)
+        # A resume reads these entries straight into the live tensors, to avoid a second copy in memory.
         self.model.loaded_in_place = {
             ("state", ENGINE_KEY),
             *overwritable_entries(self.objects),
@@ -145,6 +151,7 @@ class JobState:
         self._lost_attributes: list[str] = []
 
     def _declare(self, name: str, model: nn.Module | None) -> Declaration:
+        """Return how to save and load an object. A *plain* one, such as a dict, has no ``state_dict``."""
         if not is_plain(value := self.objects[name]):
             return declared_by(value)
         inner = None if model is None else unwrapped(model)
@@ -170,6 +177,8 @@ class JobState:
         roots |= optimizers
         saved = {module for root in (self._module, *modules.values()) for module in root.modules()}
         saved.difference_update(self.model.modules_with_unsaved_buffers())
+        # Discovery skips only the state dict of a ``saved`` object, but all of an ``excluded`` one. A root is
+        # never excluded, so the watched optimizers, which are in both lists, count as ``saved``.
         return Attributes(
             lambda: {**objects.roots(), **roots, **self._ddp.hook_states()},
             saved=[*saved, *optimizers.values()],
@@ -186,6 +195,7 @@ class JobState:
         """
         stock = [optimizer for optimizer in self.optimizers if library_of(type(optimizer)) == "torch"]
         custom = [] if self.engine else [optimizer for optimizer in self.optimizers if optimizer not in stock]
+        # Checkpoints store the attributes under these names, so the order must not change.
         watched = {f"optimizer {index}": optimizer for index, optimizer in enumerate([*custom, *stock])}
         for name, value in self.objects.items():
             if isinstance(value, Optimizer):
@@ -210,6 +220,7 @@ class JobState:
 
     def caveat(self) -> str:
         """Return why a resume from the latest ``save`` may not be exact, or an empty string."""
+        # One reason is enough, and any reason sorts after the empty string.
         return max(getattr(part, "caveat", "") for part in self._parts.values())
 
     def read(self, saved: dict[str, Any], read: Read) -> dict[str, Any]:
@@ -221,6 +232,7 @@ class JobState:
         if LOOP_PART in self._parts and not has_framework_loop(saved):
             raise UsageError("a Checkpointer or a Manager wrote it, not --auto-prepare")
         parts: dict[str, Part] = {"ddp": self._ddp, **self._parts}
+        # ``read`` needs a live record of each part, to see how its tensors are sharded.
         layouts = {name: getattr(part, "layout", part.save) for name, part in parts.items()}
         names = set(saved["state"])
         if "parts" not in saved:
@@ -251,11 +263,13 @@ class JobState:
         read(("optimizer",), None)  # a restarted optimizer has no state yet
         for name, part in self._parts.items():
             _checked(name, read(("parts", name), None), part.record_type)
-        members, declared = (saved["parts"]["attributes"][key] for key in ("members", "declared"))
+        # The discovered objects by path: their attributes, and their ``state_dict()`` if they have one. The
+        # tag ``omitted`` replaces a value that could not be saved.
+        members, state_dicts = (saved["parts"]["attributes"][key] for key in ("members", "declared"))
         lacking = [
-            f"{path}.state_dict()" for path, encoded in declared.items() if tag_of(encoded) == "omitted"
+            f"{path}.state_dict()" for path, encoded in state_dicts.items() if tag_of(encoded) == "omitted"
         ]
-        for path in members.keys() - declared.keys():
+        for path in members.keys() - state_dicts.keys():
             lacking += [
                 join(path, key) for key, encoded in members[path].items() if tag_of(encoded) == "omitted"
             ]
@@ -282,6 +296,7 @@ class JobState:
         for name, value in state["state"].items():
             self._declared[name].load(value)
         lost = {name: part.load(records[name]) for name, part in self._parts.items() if name in records}
+        # Lost attributes are kept apart, because ``finish_loading`` may apply their record again.
         self._lost = [path for name, names in lost.items() if name != "attributes" for path in names]
         self._loaded = records.get("attributes")
         self._lost_attributes = lost.get("attributes", [])
@@ -289,6 +304,7 @@ class JobState:
         rng.restore_generators(state["rng"], step)
 
     def _name_restored(self, record: AttributesRecord) -> None:
+        """List the discovered attributes that were set, because the script may not expect that."""
         names = [
             join(path, key)
             for path, members in record["members"].items()
@@ -311,6 +327,7 @@ class JobState:
             return
         # Streams and samplers (the *iterated* objects) load their own state only now. Earlier, it would have
         # moved the position from which the loaders repeat the epoch.
+        # Without a replay, that is needed only if their current ``state_dict()`` differs from the record.
         if has_replayed or self._attributes.has_other_iterated_state(record):
             with rng.preserved():
                 self._lost_attributes = self._attributes.apply(record, iterated=True)

@@ -137,6 +137,8 @@ class ModelState:
 
         Also updates ``parameters``, after any hooks have run. Those of FSDP2 replace the parameters.
         """
+        # ``state_dict()`` is slow for thousands of modules. ``_tree`` caches its result while the model's
+        # structure is unchanged, and returns None otherwise.
         found = self._tree.known_state_dict() if self._weights is None else None
         if found is None:
             found = {self._canonical_fqn(key): value for key, value in self._model_state_dict().items()}
@@ -176,7 +178,9 @@ class ModelState:
         """Return whether loading copies the tensor at ``path``, so that it needs no device memory before."""
         if path[0] == "model":
             return path[1] in self.parameters or path[1] in self._buffer_names or self.is_frozen_at(path)
-        if path[:2] == ("optimizer", "state"):  # an earlier release has not recorded which tensors are paged
+        if path[:2] == ("optimizer", "state"):
+            # A *paged* bitsandbytes optimizer keeps its state in unified memory, which PyTorch sees as host
+            # memory. Checkpoints of an earlier release do not record which tensors those are.
             return all(map(is_paged, optimizers_in(self.optimizer)))
         return path[:2] in self.copied_on_load
 

@@ -106,12 +106,15 @@ class ObjectEncoder(Encoder):
             if isinstance(value, np.generic):
                 return value
             return np.array(value) if self._copies else np.asarray(value)
+        # A *log* is a long list of flat entries, which is packed into one array. ``parents`` has the IDs of
+        # the enclosing containers, to detect cycles.
         if kind is list and len(parents) < self.depth_max and id(value) not in parents and logs.is_log(value):
             return logs.pack(value, lambda item: self.encode(item, (*parents, id(value))))
         if kind is list and len(value) > NUMBERS_FROM and {*map(type, value)} in ({int}, {float}):
             numbers = np.array(value)
             if numbers.dtype.kind == ("i" if type(value[0]) is int else "f"):
                 return {TYPE_KEY: "numbers", "items": numbers}
+        # Some keys are the ``id()`` of known objects. See ``_key``.
         if kind in MAPPINGS and any(map(self._graph.path_at_address, value)):
             items = [
                 [self._key(key), self.encode(item, (*parents, id(value)))] for key, item in value.items()
@@ -134,6 +137,7 @@ class ObjectEncoder(Encoder):
         if (path := self.weight_sharing(tensor)) is not None:
             return {TYPE_KEY: "weight", "path": path}
         data = tensor.detach().clone() if self._copies else tensor.detach()
+        # The decoder takes a bare tensor for an unsharded, untrained CPU tensor. Others need a record.
         if tensor.is_cpu and not (is_dtensor(tensor) or (tensor.requires_grad and tensor.is_leaf)):
             return data
         facts = {"device": tensor.device.type, "is_sharded": is_dtensor(tensor)}
@@ -254,6 +258,7 @@ class ObjectDecoder(Decoder):
                 if tag_of(saved[key]) == "removed":
                     objects.remove(owner, key)
                     continue
+                # The prefix marks a module's parameter or buffer. It shares the weight's memory again.
                 if tag_of(saved[key]) == "weight" and key.startswith(objects.TENSOR):
                     getattr(owner, key.removeprefix(objects.TENSOR)).data = self.decode(saved[key], None)
                     continue
@@ -264,6 +269,7 @@ class ObjectDecoder(Decoder):
                     objects.assign(owner, key, value)
             except DECODING_ERRORS as error:
                 self.report(error, join(path, key))
+                # If the restarted script has a value of its own for this member, the flags may be set.
                 is_complete &= live.get(key) is not None and not self._rebuilds_caches
 
     def report(self, error: Exception, path: str) -> None:
@@ -390,6 +396,7 @@ class ObjectDecoder(Decoder):
             target = _create(kind, items)
         elif kind is not None and "children" in saved and transforms.can_create(kind, self._graph):
             target = transforms.create(kind, saved["children"])
+        # No new instance can be created, so ``live`` is overwritten even though it may be in use.
         elif type(live) is kind and not self._graph.is_excluded(live):
             target = live
         else:
@@ -425,6 +432,7 @@ class ObjectDecoder(Decoder):
 
 
 def _memory_of(tensor: torch.Tensor) -> object:
+    """Return a key that is equal for identical views. That of a sharded or empty tensor equals no other."""
     if is_dtensor(tensor) or not tensor.numel():
         return object()
     return tensor.data_ptr(), tensor.device, tensor.dtype, tensor.shape, tensor.stride()

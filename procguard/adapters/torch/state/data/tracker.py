@@ -10,6 +10,11 @@ repetition is the *replay*. A *stream* (an ``IterableDataset``) has no indices, 
 
 A loader is tracked if it begins a pass inside ``listening``. The *listener* is a callback, unrelated to the
 listener process. In a replay, it sets the tracker's ``resume`` before the pass begins.
+
+A *wrapper* is any iterator between the loader and the training loop, such as Accelerate's. A *bookmark* is a
+stream's saved state, from which it seeks without reading all earlier batches. ``attributes`` captures and
+applies the members of the dataset and the samplers. Its nodes have ``is_data`` unless they belong to the
+sampling, and ``declared=True`` adds their ``state_dict()``.
 """
 
 from __future__ import annotations
@@ -83,6 +88,7 @@ class LoaderTracker:
         self._twin = loaders.twin_of(loader)
         """Stands in for a loader that the script has dropped while it still reads the iterator."""
         self.is_stream = isinstance(loader.dataset, IterableDataset)
+        # Lets a resume load one batch again, to check that the data is still the same.
         self.first_batch = FirstBatch(self.attributes)
         self._has_workers = bool(loader.num_workers)
         self.is_ordered = getattr(loader, "in_order", True) or loader.num_workers < 2
@@ -101,7 +107,7 @@ class LoaderTracker:
         libraries = {objects.library_of(type(get())) for get in self.samplers.values()}
         self._has_custom_sampler = not libraries <= {"torch", "accelerate"}
         self._turns: Turns | None = None
-        """The RNG states and numbers that a custom sampler has used in single draws."""
+        """The inputs of a custom sampler's *turns*: draws that use the RNG, or follow a change of epoch."""
         # Where a replay without placeholders begins. None stands for the start of the pass.
         self._reload: ReloadRecord | None = None
         self.resume: LoaderRecord | None = None
@@ -147,6 +153,7 @@ class LoaderTracker:
 
     @property
     def has_lost_workers(self) -> bool:
+        """Whether the states with which the loader's workers began this pass are unknown."""
         return self._workers.are_lost
 
     def checksum_of_generators(self) -> int:
@@ -184,6 +191,7 @@ class LoaderTracker:
 
     def rewind(self) -> None:
         """Undo a pass that a restarted framework has begun before the resume."""
+        # ``marks=False`` keeps these members from counting as changed by training.
         self.attributes.apply(self._initial_order, marks=False)
         if (loader := self.loader()) is not None:
             loaders.stop_persistent_workers(loader)  # workers that have started cannot be restored
@@ -305,6 +313,8 @@ class LoaderTracker:
         if not self._drawn:
             self._draws[0] = self._whole_state()
         elif not self._is_skipping:
+            # This runs for every batch, so it copies only *cheap* members: RNGs and the dataset's scalars. A
+            # batch that was read ahead is loaded again, and needs the dataset's other changes undone too.
             selector = _is_cheap_or_changed if self._is_read_ahead else is_cheap
             self._draws[self._drawn] = self._state(selector, declared=self._is_read_ahead)
         is_first_load = not (self._drawn or self._is_skipping or self.is_stream)
@@ -388,7 +398,10 @@ class LoaderTracker:
         return self._save_pass(skipped - loaded, received - loaded, may_reload=may_reload)
 
     def save_dispatched(self, skipped: int, head: int) -> LoaderRecord:
-        """Like ``save``. A resume yields the first ``head`` of the ``skipped`` batches again."""
+        """Like ``save``, for Accelerate's dispatcher, which needs its first fetch again after a resume.
+
+        A resume therefore yields the first ``head`` of the ``skipped`` batches again.
+        """
         return self._save_pass(min(skipped, self._yielded), 0, head=head)
 
     def _save_pass(
@@ -402,6 +415,7 @@ class LoaderTracker:
     ) -> LoaderRecord:
         attributes = self.attributes.save()
         self.unsaved_data = self.attributes.unsaved_data(attributes)
+        # A resume loads none of the first ``skipped`` batches, so of their draws it needs only draw 0.
         draws = {number: draw for number, draw in self._draws.items() if not number or number >= skipped}
         current = PassRecord(
             start=self._stored(self._start),
@@ -435,6 +449,7 @@ class LoaderTracker:
         return stream
 
     def _reload_record(self, skipped: int) -> ReloadRecord:
+        """Return where a replay begins to load real batches if a wrapper rejects the placeholders."""
         self.attributes.find_changes()
         states = self._workers_record(0 if self.is_stream else skipped)["states"]
         return ReloadRecord(skipped=skipped, states=states, stream=self._stream_record(skipped))

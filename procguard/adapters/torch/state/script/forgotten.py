@@ -2,6 +2,8 @@
 
 The script's variables are searched when its first step ends, and after 1, 2, 4 and so on epochs. What is
 found is compared after 2, 4, 8 and so on steps and after each epoch, so the cost vanishes in a long job.
+
+``objects.library_of`` names the installed package that defines a class, so None means the script's own code.
 """
 
 from __future__ import annotations
