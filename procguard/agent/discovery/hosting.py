@@ -23,6 +23,10 @@ to query it without joining. Its *epoch* must exceed those of all earlier lighth
 ``launch`` is a text with the settings that all launchers of a job share. ``job_prefix`` is set only in a job
 without replicas, whose rendezvous assigns the node ranks, so its ``node_count`` is 0. A *retired* lighthouse
 has lost its lease, and answers only launchers. The *outcome* is how the job has ended.
+
+A launcher that ``is_alone`` is its job's only node, so it writes its lease once and never renews it. A
+*newcomer* has no fixed address and has not joined yet. ``is_holder`` refers to the newest record, and
+``is_serving`` to the lighthouse: node 0 serves at a fixed address before it holds the lease.
 """
 
 from __future__ import annotations
@@ -226,7 +230,10 @@ class Hosting:
         if now - self._failing_since > LAPSED_S + NEWCOMER_DELAY_S:
             return True  # an unusable directory must not block the workers indefinitely
         if self.is_holder:
+            # A higher epoch shows that the answer is from the lighthouse that was started last.
             return not self._needs_start and answer is not None and answer.epoch > self._started_after_epoch
+        # No launcher of this job holds the lease. Wait only for the first read, and for this node's own
+        # attempt to take the lease, which may restart its lighthouse.
         if record is None or (record.holder and not self._is_own_job(record)) or record.is_released:
             return self._has_read and not (self.is_serving and self._writing)
         is_confirmed = answer is not None and answer.owner == record.holder
@@ -445,6 +452,8 @@ class Hosting:
         if record is not None and answer.owner == record.holder != settings.token:
             self._other_holder_heard_at = now
         if answer.is_retired:
+            # This launcher's lighthouse has retired because a renewal was late. ``_start`` replaces it once
+            # the lease is valid again.
             is_current = answer.owner == settings.token and answer.epoch > self._started_after_epoch
             if self.is_serving and is_current:
                 self._needs_start = True
@@ -505,6 +514,8 @@ class Hosting:
                 return
             self.has_joined = True
             self.job = self.job or (record.job if record else "")
+        # A changed rank passes through None. The node's loop stops its groups, and the next answer sets the
+        # new rank.
         if self.rank is not None and answer.rank != self.rank:
             self._logs.append(
                 f"Another node has replaced this one as node {self.rank}"
@@ -652,6 +663,7 @@ class Hosting:
         if not self._has_read or self._presence is not Presence.PRESENT or self._missed_outcome():
             return False
         is_newcomer = settings.fixed_address is None and not self.has_joined
+        # A follower must have met the holder that its directory names, which proves the directory shared.
         if not (self.is_serving or is_newcomer):
             # A spare has nothing to continue once the job has ended.
             is_needed = self.outcome is None or self.rank is not None
@@ -676,6 +688,7 @@ class Hosting:
         # Until the holder releases the lease, replicas that have finished training may only be frozen.
         has_ended = last.outcome is not None and (last.is_released or bool(settings.job_prefix))
         is_unfinished = not has_ended and not self._is_behind(last)
+        # A record that continues the last one's job keeps its ID and epoch. Any other begins a new job.
         continues = self._is_own_job(last) and (self.is_holder or self.has_joined or is_unfinished)
         if not (continues or self.has_joined):
             self._epoch = 0

@@ -283,6 +283,7 @@ class HostingThread:
                     self.state.receive(address, message, now)
             if now - used_at > UNUSED_S:
                 self._connections.pop(address).observer.close()
+        # The workers get the key once this launcher has joined, so it must not change afterward.
         self._key.is_final |= self.state.has_joined
         self._obey_stop_request(now)
         with suppress(OSError):
@@ -373,12 +374,16 @@ class HostingThread:
         record = effect.record
         try:
             directory = locate(effect.directory)
+            # This node contends for the first time. Reserve ports now, because the record must name the
+            # address of a lighthouse that starts only if the write wins.
             if record is not None and not record.address:
                 self._ports = self._ports or PortPair.first_free(bind_address(self._host), self._first_port)
                 record = replace(record, address=str(Address(self._host, self._ports.port)))
             if record is None:
                 newest = read_lease(directory, effect.known)
             else:
+                # The record has only the job key's public half. The holder stores the secret half below, and
+                # the other launchers load it in ``follow``.
                 public = self._key.public_for(record, name=digest([record.launch, record.job]))
                 newest = append_lease(directory, replace(record, key=public))
             if newest is not None and self._settings.launch in (
@@ -399,11 +404,13 @@ class HostingThread:
             reserve_space(directory, self._settings.token)
 
     def _release(self) -> None:
+        """Release the lease. The loop has exited, so first apply the storage results that it has missed."""
         self._handle_events(time.monotonic())
         effect = self.state.release()
         if effect and (isinstance(locate(effect.directory), BucketUrl) or os.path.isdir(effect.directory)):
             self._access(effect)
         if self._reserved_in is not None:
+            # The holder of a job that has ended frees the space of all launchers (None), even lost ones.
             is_last = effect is not None and self.state.outcome is not None
             free_space(self._reserved_in, None if is_last else self._settings.token)
 

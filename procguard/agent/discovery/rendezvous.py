@@ -10,6 +10,10 @@ directory. In both cases, a ``HostingThread`` then follows the lighthouse if it 
 A *route* is a ``Mode`` of ``endpoints`` with an address. To *visit* a lighthouse is to ask whose it is
 without joining. The answer has its launch's description, the number of launchers that are ``present``, and an
 ``outcome`` once its job has ended.
+
+The mode decides which node starts an embedded lighthouse: node 0 (``STATIC``), a node on the endpoint's host
+(``ELECTED``), or any node (``DIRECTORY``). ``MovedLighthouse`` reads the checkpoint directory, so that a node
+that arrives after a takeover does not wait at the fixed address.
 """
 
 from __future__ import annotations
@@ -209,6 +213,7 @@ def _find_or_host(
         node_count=0,
         rank=rank,
         timeout_s=timeout_s,
+        # Nonzero if the job has no ID, so that only ``command`` can show that a node belongs to it.
         unnamed_nodes=plan.max_nodes if master and not (_given_run_id(plan) or launch_id) else 0,
     )
     lighthouse = None
@@ -277,6 +282,8 @@ def _find_at_fixed_address(
                 route.mode is Mode.ELECTED and _given_run_id(plan) and accepts_nodes(route.host, port, job_id)
             ):
                 return _FixedLighthouse(port, is_shared=True)
+        # ``may_appear`` holds briefly while the nodes of an unfinished job may be about to take over. Among
+        # several launchers on this host, the one that gets the lock starts the lighthouse.
         if _should_host(plan, route) and not moved.may_appear():
             with suppress(Locked):
                 stack.enter_context(host_lock(f"lighthouse-{ports[0]}"))

@@ -60,7 +60,7 @@ class EventReporter:
         self._unreported: dict[str, str] = {}
         """The host of each node of the attempt that no event has named, by node name."""
         self._failure: Interrupted | None = None
-        """The attempt's interruption, unless nodes may have left on request."""
+        """The attempt's interruption, if it is a failure. After SIGTERM, nodes may have left on request."""
         self._cancellation: RoundCanceled | None = None
         self._has_cause = False
         """Whether the interruption's cause is certain, so that a lost node does not explain it."""
@@ -113,6 +113,7 @@ class EventReporter:
         hosts = list(self._hosts().values())
         limit = self._state.group.spec.max_restarts
         allowed = None if limit == UNLIMITED_RESTARTS else limit
+        # All nodes compute the same tag, which tells this attempt from those of other launches.
         tag = f"{crc32(ascii((round_.nodes, round_.master_port)).encode()):08x}-"
         self._console.add(
             Started(
@@ -292,6 +293,7 @@ class EventReporter:
             console.finish_report(STOPPED)
 
     def _show_witnessed(self) -> None:
+        """Print a witnessed failure if the interruption was something else, such as a stop."""
         text = self._witnessed
         self._witnessed = ""
         if text and (self._failure is None or self._failure.is_node_lost):
@@ -304,6 +306,7 @@ class EventReporter:
             return detector.idle_s if is_deadlock or detector.last_step is not None else detector.overdue_s
 
     def _has_departed(self, host: str) -> bool:
+        """Return whether the launcher on ``host`` has recorded that it left this attempt on request."""
         return self._console.recorder is not None and self._console.recorder.has_departed(host)
 
     def _report_absences(self, round_: Round) -> None:
@@ -336,6 +339,7 @@ class EventReporter:
         # A spare can take the place of a node that reconnects a moment later.
         back = evicted & {*round_.new_nodes}
         has_left = any(left for _, left in round_.absences)
+        # This needs evicted nodes that are back, and all of those must have reconnected, not restarted.
         if not back or back - {*round_.reconnected} or has_left:
             return []
         # With only two nodes, nothing shows on which side the network has failed.
@@ -358,6 +362,7 @@ class EventReporter:
             self._exit_summary = ""
             event = event._replace(step=self._hangs.last_step)
             self._failure = event if event.is_failure and not event.was_terminated else None
+            # A worker's failure or a hang may yet turn out to be the symptom of a lost node.
             self._has_cause = not (event.awaits_diagnosis or event.is_hang)
             self._has_lost_node = False
             self._console.add(event)

@@ -10,6 +10,14 @@ handles its output.
 The *recovery policy* (``lighthouse.recovery``) decides whether and how a job without replicas restarts. A
 warm restart is *on trial* until its first step: if it fails by then, it is retried *cold*, with new
 processes. An *obstacle* is the reason why no restart is possible, or an empty string.
+
+A *group* is this node's workers of one world. The main components are:
+
+- ``_runner`` starts and stops the workers, and owns their snapshots and the standby.
+- ``_calls`` makes the rendezvous calls, and posts their results.
+- ``_monitor`` detects hangs. Its ``investigator`` finds the rank that caused a failure, its ``reporter``
+  informs the console and the report, and its ``hook`` is the code that is loaded into each worker.
+- ``_protection`` warns if the script saves nothing in ``--checkpoint-dir``.
 """
 
 from __future__ import annotations
@@ -102,6 +110,7 @@ class GroupLoop:
                 "--on-agent-death keep requires --rdzv-id and --log-dir to find the workers again"
             )
         self._rendezvous = spec.rdzv_handler
+        # Adapt one of torch's own rendezvous handlers.
         if hasattr(spec.rdzv_handler, "next_rendezvous"):
             self._rendezvous = TorchRendezvous(spec.rdzv_handler, spec.local_world_size, spec.max_restarts)
         self._run_id = self._rendezvous.run_id if self._rendezvous else plan.run_id
@@ -231,6 +240,8 @@ class GroupLoop:
         if not (plan.replicas or self._link.replica):
             self._recovery = Recovery(plan, self._hangs, self._runner.snapshots, self._console)
             stack.callback(self._recovery.close)
+            # Without ``--max-restarts``, a failed first round restarts only if there is saved state. Workers
+            # can fail before they find an earlier launch's checkpoint, so search for it here.
             if plan.checkpoint_dir and plan.resets_restarts:
                 self._search.start(plan.checkpoint_dir, lambda: post(messages.SearchEnded()))
         if uses_standby(plan):
@@ -280,10 +291,12 @@ class GroupLoop:
         has_final_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
         self._link.report(self._state.round.number, self._hangs.last_step, has_final_result=has_final_result)
         if outcome.ending is OutcomeKind.FAILED:
+            # Wait for the evidence of other nodes only if a canceled round has told them of the failure.
             is_known_to_all = bool(self._rendezvous and self._rendezvous.cancel_reason())
             self.diagnosis = self._monitor.investigator.conclude(wait=is_known_to_all)
             self._monitor.reporter.diagnosed(self.diagnosis, is_final=True)
         self._events.status(self._machine.state.name, reason=outcome.text)
+        # Announce the last snapshot's write before the other nodes see this one leave, so that they wait.
         self._runner.snapshots.before_leaving()
         self._calls.end(outcome)
         self._runner.output.end_round()
@@ -329,6 +342,8 @@ class GroupLoop:
         if (left_s := self._save_at - time.monotonic()) > 0:
             return left_s
         self._save_at = inf
+        # The argument names the ranks that the job has lost, not those to save. This node's ranks are lost if
+        # the job has continued without it.
         own = [worker.global_rank for worker in self._state.group.workers]
         self._runner.snapshots.save(own if self._state.was_spare else ())
         return inf
@@ -448,6 +463,7 @@ class GroupLoop:
             has_stepped = detector.last_step is not None
             steps = detector.steps
         is_stop_requested = self._is_stop_requested
+        # If an operator drains a node, the workers also exit on request, but must then be restarted.
         drain = None
         if self._machine.phase is Phase.RUNNING:
             drain = self._calls.pending_drain(are_workers_stopping=is_stop_requested)
@@ -458,6 +474,7 @@ class GroupLoop:
             has_stepped,
             steps.stalled_count_after_failure,
             steps.high_water_mark,
+            # The machine only asks whether missing state forbids a restart, so skip the lookup if it cannot.
             has_snapshot=not self._machine.needs_snapshot
             or self._search.may_resume
             or snapshots.has_saved(has_stepped=has_stepped),
@@ -468,6 +485,8 @@ class GroupLoop:
             is_searching=is_searching,
         )
         obstacle = self._machine.restart_obstacle
+        # ``difference`` describes how forked workers have found themselves to differ from new processes. The
+        # machine gives it as the reason for a cold retry.
         if warm := self._runner.warm:
             warm.observe(has_stepped=has_stepped, may_restart=not obstacle)
             self._machine.observed = self._machine.observed._replace(
@@ -478,6 +497,7 @@ class GroupLoop:
         with self._hangs as detector:
             detector.restart_obstacle = obstacle or self._missing_evidence()
             detector.is_on_trial = self._machine.observed.is_on_trial
+        # Fail if the workers reach no first step while the nodes run different ProcGuard versions.
         if self._recovery and (conflict := self._recovery.release_conflict()):
             self._step(messages.NotStarted(conflict, OutcomeKind.FAILED))
 
@@ -486,6 +506,7 @@ class GroupLoop:
         return self._runner.snapshots.stop_requested or self._link.job_stopping.is_set()
 
     def _exchange_state(self) -> None:
+        """Send the lighthouse the latest step and the mirrors, and learn whether this node is a spare."""
         if isinstance(self._rendezvous, LighthouseRendezvous):
             step = self._hangs.last_step if self._machine.phase is Phase.RUNNING else None
             self._lighthouse_state.exchange(self._rendezvous, self._runner.snapshots, step)
@@ -564,6 +585,7 @@ class GroupLoop:
                 self._runner.kill()
 
     def _answer_restart(self, answer: messages.AnswerRestart) -> None:
+        """Answer a worker that has found NaN in its state, and asks to restart from an earlier snapshot."""
         if self._recovery and not answer.obstacle:
             self._recovery.nan_found()
         self._runner.snapshots.answer_restart(answer.obstacle)
@@ -572,6 +594,8 @@ class GroupLoop:
     def _start(self, round_: Round) -> None:
         if self._recovery:
             self._recovery.workers_starting()
+        # The order matters. ``before_round`` needs the old round in ``_state``, which the runner then
+        # replaces. The monitor reports the new round, and still needs ``was_spare`` for that.
         self._lighthouse_state.before_round(round_)
         self._runner.begin_round(round_)
         self._monitor.begin_round()
@@ -584,8 +608,10 @@ class GroupLoop:
         began_at = time.time()
         if self._recovery:
             self._recovery.workers_stopping()
+        # The diagnosis needs the workers' stacks, which are gone once they have been stopped.
         self._monitor.investigator.capture_before_stop(self._state.pids, stop.kind)
         self._state.record_stop_time(time.time())
+        # From the signal alone, a replica's workers could not tell a failure from a requested stop.
         self._link.set_stop_reason(LeaveReason.FAILED if stop.signal is None else LeaveReason.STOPPED)
         self._wait_log.reset()
         self._runner.stop(stop, began_at)

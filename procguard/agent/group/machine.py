@@ -201,9 +201,11 @@ class GroupMachine:
         """Why the group would fail if its workers were stopped now, or an empty string."""
         plan = self._plan
         observed = self.observed
+        # Without replicas, the recovery policy applies the limits. The rest of this method is for replicas.
         if self._round.decision is not None:
             option = "--max-restarts" if self._lacks_snapshot() else observed.reached_limit
             return f"{option} allows no further restart" if option else ""
+        # A *stalled* restart has reached no new step. The limit 0 turns this check off.
         if 0 < plan.stalled_restarts <= observed.stalled_restarts_on_failure:
             return "--stalled-restarts allows no further restart"
         if observed.has_job_ended:
@@ -233,6 +235,7 @@ class GroupMachine:
             return "not restarting, because the job has ended"
         if observed.has_stepped:
             self._budget.record_progress()
+        # A round that only follows a change of nodes leaves ``restart_count`` unchanged.
         has_failed = event.round.restart_count > self._round.restart_count
         if has_failed and not self._budget.try_consume():
             return f"{self._budget.limit} consecutive restarts committed no step (see --max-restarts)"
@@ -249,6 +252,7 @@ class GroupMachine:
             return
         self._round = event.round
         decision = event.round.decision
+        # Adopted workers have outlived a crashed agent, and are already running.
         if isinstance(event, Adopted):
             self._begin_running(set(event.running))
         elif decision is not None and (decision.pause_s or decision.frees_memory):

@@ -191,6 +191,7 @@ class Collector:
         return find_origin(self.round, states or [*self._states.values()], is_stalled=self._stopped_for_hang)
 
     def _was_waiting(self, local_rank: int) -> bool:
+        """Return whether a hung worker's captured state already shows its collectives and its wait."""
         state = self._states.get(local_rank)
         return (
             self._stopped_for_hang

@@ -140,6 +140,7 @@ def _links(nodes: Mapping[int, NodeSample]) -> Links:
 
 
 def _position(sample: Sample) -> object:
+    """Return the values that change if a rank makes any progress."""
     numbers = {name: group.last for name, group in (sample.state.groups or {}).items()}
     return sample.stopped_at_cpu_s, numbers, [frame for frame in sample.state.stack if not frame.is_library]
 
@@ -185,6 +186,8 @@ def _signature(call: Call) -> tuple[str, int]:
 
 def _can_nothing_complete(states: States) -> bool:
     """Whether each rank is in an operation that lacks a peer, and in none that has all its peers."""
+    # A *blockage* is an operation in which the ``present`` ranks wait for a missing peer. The three tests:
+    # every rank is in one, every pending collective is one, and no send has a matching receive.
     blockages = find_blockages(states)
     lacking_calls = sum(len(blockage.present) for blockage in blockages if blockage.call)
     return (

@@ -106,6 +106,7 @@ class HangDetector:
 
     def _begin(self, now: float, *, expects_reports: bool) -> None:
         self._watchdog = Watchdog(now)
+        # Measures the time since the last progress on any node. See ``update_global_idle_s``.
         self._other_nodes = Watchdog(now)
         self._began_at = now
         self._expects_reports = expects_reports
@@ -196,6 +197,7 @@ class HangDetector:
             if not self.steps.last:
                 self._limit.record_startup(now - self._began_at)
             self._limit.step_completed(report.step, now)
+        # Only a ``Manager`` sends this timeout.
         if report.restart_timeout_s is not None:
             self._restart_after_s = report.restart_timeout_s
             self._has_manager = True
@@ -325,6 +327,8 @@ class HangDetector:
         idle_s = self._idle_s(now)
         timeout_s = self._timeout_s()
         no_restart_reason = self._no_restart_reason()
+        # First choose the timeout. If the progress timeout would only warn, the one for a replica that is
+        # left behind applies, or else the limit on standing still.
         if self._is_left_behind and no_restart_reason and self._restart_after_s:
             # Time spent waiting for a child process does not count, because the child may be working.
             with_child_s = max(0.0, idle_s - (now - self._child_seen_at))
@@ -339,26 +343,30 @@ class HangDetector:
             self._limit.observe(still_s)
             no_restart_reason = obstacle or no_restart_reason
             restart_in_s = None if obstacle else max(0.0, limit_s - still_s)
+        # The last stage: the restart that a warning has announced is due.
         if alert and alert.restart_in_s is not None and restart_in_s == 0:
             self._alert = ProgressAlert(self.describe(idle_s))
             return self._alert
         expects_progress = self._watchdog.is_armed or self._expects_reports or self._steps_in_round > 0
+        # Being left behind gets one immediate warning, which is not a stage of the alert.
         if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
             self._has_warned = True
             self._alert = None
             because = no_restart_reason or f"it has {timeout_s - idle_s:.0f} s left to return"
-            return ProgressAlert(self.describe(idle_s), False, because)
+            return ProgressAlert(self.describe(idle_s), is_early=False, no_restart_reason=because)
         if idle_s < STACK_DUMP_FRACTION * timeout_s:
             self._alert = None
             return None
         if alert is None:
             self._alert = ProgressAlert("", is_early=True, expects_progress=expects_progress)
             return self._alert
+        # The second stage. Restarted workers are armed before their first step, so add time for startup.
         is_restarting = self._is_starting and self._watchdog.is_armed
         startup_allowance_s = GAP_FACTOR * self._startup_s if is_restarting else 0.0
         if not alert.is_early or idle_s < timeout_s + startup_allowance_s:
             return None
         why = self.describe(idle_s)
+        # Missing reports are no evidence of a hang if a worker has stopped reporting its collectives.
         for pid in [pid for pid in self._in_groups if not reports_collectives(pid)]:
             self._stop_tracking_collectives(
                 pid, "the workers no longer run the hook that reports their collectives"
@@ -384,6 +392,7 @@ class HangDetector:
             next_ranks: the global ranks of the new workers.
         """
         count = self.steps.end_round(restart_count, ranks)
+        # A script may report on some ranks only, and this node may get other ranks in the new round.
         self._reporting_ranks |= {ranks[pid] for pid in self._reporters if pid in ranks}
         self._begin(self._now, expects_reports=not self._reporting_ranks.isdisjoint(next_ranks))
         return count

@@ -182,6 +182,7 @@ class Investigator:
         # The signal for a stack dump can crash a busy worker, so risk that only if a restart follows anyway.
         states = collector.capture(pids, dump_busy_stacks=not (alert.is_early or alert.no_restart_reason))
         collector.publish_states()
+        # A restart may follow, so pass the stacks to the agent now. ``is_report_only`` stops no worker.
         if alert.is_early and alert.expects_progress and self._hangs.is_enforced:
             for local_rank, pid in pids.items():
                 threads = stacks_of(pid, may_use_console=not states[local_rank].stack)

@@ -5,6 +5,9 @@ queries while the worker runs, and saves the worker's final state to a file when
 
 ``hook.inspector`` describes the files next to the hook's socket. If the hook does not answer, a signal makes
 ``faulthandler`` dump the stacks. Such a dump lists the main thread last.
+
+A ``Helper`` is another thread or a child process that may explain why the main thread waits. A ``state_code``
+is the letter in ``/proc``, where ``S`` means asleep, and therefore safe to signal.
 """
 
 from __future__ import annotations
@@ -115,6 +118,7 @@ def parse(answer: dict[str, Any], base_state: RankState) -> RankState:
         has_stopped = when in ("now", "uncaught") or (when == "recently" and fields.get("is_exiting"))
         lost = next((at for at, link in enumerate(chain) if is_communication_error(link["error"])), None)
         if lost is not None:  # exceptions raised after a communication error are only side effects
+            # ``has_left`` means that the rank has called ``destroy_process_group()``.
             if has_stopped or (when == "recently" and fields.get("has_left")):
                 fields.update(chain[lost], helpers=())
             chain = chain[:lost]

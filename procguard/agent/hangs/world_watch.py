@@ -98,6 +98,8 @@ class _RoundWatch:
                 PROBES_MAX,
             )
         )
+        # Each sample comes with the worker's TCP connections. The probe uses them and the other nodes'
+        # published endpoints to find the nodes that this one cannot reach.
         connections = [item for _, own in found for item in own]
         others = {node: note.endpoints for node, note in self._notes.items()}
         unreachable = self.links.probe(self.links.describe(connections), others)

@@ -192,6 +192,8 @@ def _run_groups(
 
 def _exit_late(plan: JobPlan, outcome: OutcomeView, console: LaunchConsole) -> int:
     """Return the exit code of a node that has arrived after its launch finished."""
+    # The *deciders* are the replicas whose exit codes determine success. If none is known to be the main
+    # process, any that did not exit successfully may have been the one to save the model.
     is_in_doubt = any(
         departure.exit_code != DONE and not departure.is_main for departure in deciders(outcome.departures)
     )

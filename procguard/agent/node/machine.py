@@ -134,6 +134,7 @@ class _Group:
     exit_code: int = 0
     exit_text: str = ""
     was_stopped: bool = False
+    """Whether this machine has stopped the agent as obsolete, so that its exit code is not a failure."""
     kill_at: float = inf
     finish: Departure | None = None
     """The departure with which the group completed training, until it exits successfully."""
@@ -219,6 +220,7 @@ class NodeMachine:
 
     def inherit(self, outcome: OutcomeView) -> None:
         """Adopt the final outcome that an exited lighthouse has left behind, to report it to the next one."""
+        # An outcome that still waits for the main process must not replace a known success.
         is_older = awaits_main(outcome) and has_succeeded(self.outcome.departures)
         if outcome.is_final and not is_older and (known := self._last_known) is not None:
             self._last_known = known._replace(record=outcome)
@@ -347,6 +349,7 @@ class NodeMachine:
             record.report(group)
         view = record.view(is_running=any(group.exit_code is None for group in groups))
         obsolete = tuple([group.group for group in groups if is_idle_restart(view, group)])
+        # This becomes ``other_groups_running``, which keeps the node waiting for the main process's result.
         may_hear = self._plan.max_nodes > 1 and now - self._received_at < self._plan.quorum_timeout_s
         return LaunchStatus(0, self._serial, view, obsolete, may_hear and awaits_main(view))
 
@@ -449,6 +452,7 @@ class NodeMachine:
         if status is None or (view := status.record) is None:
             return None
         groups = self._groups.values()
+        # An unfit node need not stay for its lighthouse if another node can take that over.
         hands_over = self.has_successor and all(group.exit_code == UNFIT_NODE for group in groups)
         if status.other_groups_running and self.hosts_lighthouse and not hands_over:
             return None
@@ -459,6 +463,7 @@ class NodeMachine:
             if has_succeeded(view.departures) or (not status.epoch and _may_assume_success(view)):
                 return DONE
             return None if status.other_groups_running else failure or FAILED
+        # A final outcome other than ``FINISHED`` counts as a requested stop.
         if view.is_final:
             return STOPPED
         if failure is not None:
@@ -562,6 +567,7 @@ def presence_after(exit_code: int) -> Presence:
 
 
 def _should_resume(view: OutcomeView, group: _Group) -> bool:
+    """Return whether a group that is on hold must start again, because the job has not ended after all."""
     if view.is_final or view.outcome is JobOutcome.FINISHED:
         return False
     return view.outcome is JobOutcome.RUNNING or group.was_stopped

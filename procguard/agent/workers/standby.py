@@ -279,6 +279,7 @@ class Standby:
         return answers
 
     def _update_plan(self, starts: Sequence[WorkerStart]) -> None:
+        """Add the workers' imports to the plan, and warn once about each that cannot be preloaded."""
         reports = list(self._query_all(starts, "imports").values())
         if not reports:
             return
