@@ -227,6 +227,7 @@ class Manager(Replica):
         return max(self._options.min_replica_size, 0 if has_spares else self._expected_replicas)
 
     def _choose_keys(self, options: ManagerOptions, checkpoint_dir: str = "") -> MemberKeys | None:
+        """Return the lighthouse's credentials. If none are given, search the checkpoint directory."""
         settings = TrainerSettings.read()
         address = options.lighthouse
         if options.keys is None and (directory := checkpoint_dir or settings.checkpoint_dir):

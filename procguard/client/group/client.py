@@ -160,6 +160,8 @@ class GroupClient:
         self._lock = threading.Lock()
         self._address: tuple[str, int] | None = None
         self._transport: MemberTransport | None = None
+        # Requests repeat ``_last_decision`` and ``_reused_round``, the last round that reused a quorum, so
+        # that a restarted server can recover the decisions of its predecessor.
         self._last_decision: CommitDecision | None = None
         self._last_quorum: GroupFormed | None = None
         self._reused_round = 0

@@ -167,6 +167,7 @@ class GroupCore:
         round_number = request.participant.round
         self._adopt_decision(request.last)
         self._fail_undecided_round(round_number)
+        # A rank that has missed the last reply gets it again, unless it knows of a newer lighthouse.
         formed = self._last_reply
         if formed is not None and round_number <= formed.round:
             if round_number == formed.round and (
@@ -213,6 +214,7 @@ class GroupCore:
             ttl_s = max(entry.expires_at for entry in waiting.values()) - now
             ranks = [waiting[rank].request.participant for rank in sorted(waiting)]
             merged = merge_requests(ranks)
+            # The widest stop scope wins, whether a rank or an operator has requested it.
             stops, reason = max((merged.stops, merged.stop_reason), self._stop_request)
             # Withdraw the request only if all ranks are at the same step. After a withdrawal, the ranks
             # usually save a checkpoint, which must be consistent.

@@ -261,6 +261,7 @@ class HTTPTransport:
                 confirmed(candidate, get(f"{neighbor}?{format_query(DIGESTS_QUERY, ())}"))
                 for neighbor, candidate in zip(neighbors, candidates, strict=True)
             ]
+            # Maps the name of each shared array to the index of the rank that downloads it.
             fetcher = assign_downloads(manifests)
             names = [name for name, _ in manifests[own]]
             omitted = {index for index, name in enumerate(names) if fetcher.get(name, own) != own}

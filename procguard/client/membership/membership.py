@@ -370,6 +370,7 @@ class Membership:
         self._supervisor.joined(self._make_joined_message(welcome))
 
     def _make_joined_message(self, welcome: Welcome) -> Joined:
+        """Build the message from which a listener learns the incarnation. Rank 0's also serves the group."""
         hello = self._hello._replace(claim=Claim(welcome.incarnation, None), epoch=welcome.epoch)
         serves = self.group_world_size > 1 and self.group_rank == 0
         serve_at = self._host if serves else ""
@@ -395,6 +396,7 @@ class Membership:
     def _start_process(self) -> Listener:
         address = self._options.lighthouse
         keys = self._options.keys
+        # Tell the listener over which IP version the lighthouse has answered, if that is known.
         family = {None: "", False: "4", True: "6"}[answered_over_ipv6.get((address.host, address.port))]
         secret = keys.to_text().encode() if keys else b""
         return ListenerProcess(

@@ -11,6 +11,11 @@ starts a collective or calls ``wait_quorum``.
 ``machine.Round`` documents the fields of a round. A *trial* is a round that never commits: a quarantined
 replica's step, or a joining replica's warm-up (its *rehearsal*). A quorum's ``formation`` is nonzero if it is
 standing, and is unrelated to ``Formation``, which does the quorum thread's work.
+
+``_abort`` receives the failure notifications, and aborts the affected quorum. ``_phases`` publishes what this
+rank is doing, for hang detection. ``_recorder`` collects the step's errors and timing, from which the
+lighthouse finds faulty replicas. A round's ``plan`` names the peer to heal from, and the ``destinations``
+that heal from this replica. Its ``snapshot`` is this replica's own state, and its ``state`` is a peer's.
 """
 
 from __future__ import annotations
@@ -110,7 +115,9 @@ class StepDriver:
         self.abstains = False
         """Whether to exclude this replica's gradients, provided that enough other replicas contribute."""
         self._wants_repeat = False
+        """Set by a subclass to make all replicas repeat a discarded step, to check its gradients."""
         self._heal_check: HealCheck | None = None
+        """If set, it schedules the comparisons of state that verify a heal."""
         self._catch_up_quorum: Quorum | None = None
         """The quorum in which ``catch_up`` ran. Cleared when training begins."""
         self._rehearsal_quorum: Quorum | None = None
@@ -277,6 +284,8 @@ class StepDriver:
             self._replace_standing_quorum()
         self._phases.expect_steps(True)
         self._phases.record_progress()
+        # The script runs more code before its next ``start_quorum``. Keep the fetched state, so that
+        # ``start_quorum`` can load it again.
         if is_early:
             self.wait_quorum()
             if current.behind:
@@ -380,6 +389,7 @@ class StepDriver:
             current.fail(ProcGuardError("this replica is quarantined"))
         machine = self._machine
         commits = machine.vote(current)
+        # A replica with several ranks commits only if all of them can.
         if machine.is_grouped:
             vote_s = VOTE_TIMEOUT_FACTOR * max(limit, self._options.timeout).total_seconds()
             wait = VoteWait(current.timeout.total_seconds(), self._recorder.local_error, machine.step_s)
@@ -529,6 +539,7 @@ class StepDriver:
         if current.has_committed:
             update_stats = self._plan().replica_rank in self._machine.contributors(current)
         elif quorum is not None and (index := self._machine.batch_index(current)) is not None:
+            # Name the failed batch, so that the lighthouse can tell bad data from a faulty replica.
             batch = self._state.progress.batches + index
             # Trials never commit, but the lighthouse needs their metrics to readmit the replica.
             update_stats = current.is_trial
@@ -611,6 +622,7 @@ class StepDriver:
             self._heal_check.state_loaded()
 
     def _record_heals(self, current: Round) -> None:
+        """Report the quorum's heals to ``_heal_check``. Standing quorums and trials have no heals."""
         check = self._heal_check
         quorum = current.quorum
         if check and quorum and current.plan and not (quorum.formation or quorum.is_trial):

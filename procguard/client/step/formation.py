@@ -9,6 +9,10 @@ no training step (see ``catch_up``).
 ``machine.Round`` documents the fields of a round. A quorum is *broken* if it loses a member or is aborted
 before its use. ``FencedAbort.install`` makes a quorum the one that failures abort, and ``begin_round`` undoes
 that.
+
+A ``RecoveryPlan`` is this replica's role in a quorum: it heals from ``source``, and serves its state to
+``destinations``. A round has a ``state_sum`` if the replicas compare their states in it, and ``compares_in``
+is the standing quorum in which they can do so. A quorum's ``directive`` has the lighthouse's instructions.
 """
 
 from __future__ import annotations
@@ -341,6 +345,7 @@ class Formation:
             return current.compares_in
         self._request_count += 1
         current.number = self._request_count
+        # ``quorum_secret`` derives the key of the quorum's collectives from the members' nonces.
         self._nonce = secrets.token_hex(16) if self._authenticates else ""
         for _ in range(self._options.quorum_retries):
             try:
@@ -388,7 +393,10 @@ class Formation:
         )
 
     def _configure(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
-        """Configure the process group. Return False if the quorum was aborted meanwhile."""
+        """Configure the process group. Return False if the quorum was aborted meanwhile.
+
+        Other failures return True. They fail the round, which keeps this quorum and does not commit.
+        """
         quorum_id = quorum.quorum_id.packed
         if quorum_id != self._configured_quorum_id and self._descriptions_match(current, quorum, plan):
             handles = [participant.ranks[self._rank].handle for participant in quorum.participants]

@@ -314,6 +314,7 @@ class StepMachine:
         """Record that the state was replaced or is suspect. The next step requests a quorum and may heal."""
         self._has_new_state = True
         if self.round is not None:
+            # ``next_round`` reuses a quorum only after a commit.
             self.round.has_committed = False
             self.round.is_prestarted = False
 
@@ -453,6 +454,7 @@ class StepMachine:
             # With a synchronous quorum, replicas heal before the step and can contribute to it.
             if current.terms.allow_heal and not options.use_async_quorum:
                 ranks = tuple(sorted({*range(plan.replica_world_size)} - {*plan.waiting}))
+            # A replica that abstains requests a quorum for one step, so a standing quorum has none.
             if current.quorum is not None and not current.quorum.formation:
                 willing = tuple([rank for rank in ranks if not abstains(current.quorum.participants[rank])])
                 ranks = willing if len(willing) >= options.min_replica_size else ranks

@@ -89,6 +89,7 @@ class Replica(StepDriver):
             if current.is_trial:
                 return CompletedWork(buffers, self._pg.foreign_future)
             extra: dict[str, Any] = {} if on_lost is None else {"in_place": True}
+            # The backend then verifies that all members of the collective are at the same step.
             if self._formation.checks_steps:
                 extra["step"] = self.current_step()
             # Sum and divide later, because the backend's average would count the replicas that contribute
@@ -151,6 +152,7 @@ class Replica(StepDriver):
             )
         if self._abort.was_aborted(current.quorum.quorum_id.packed):
             return False
+        # Keep a failure notification from replacing the quorum during the collective.
         current.pin_quorum()
         extra: dict[str, Any] = {"step": self.current_step()} if self._formation.checks_steps else {}
         try:
@@ -341,6 +343,7 @@ class Replica(StepDriver):
         quorum = current.quorum
         plan = current.plan
         assert quorum is not None and plan is not None
+        # ``outvoted`` replicas differ from the majority's state, and ``waiting`` ones heal in a later step.
         ranks = dict.fromkeys((*plan.contributors, *range(plan.replica_world_size)))
         ordered = sorted(ranks, key=plan.outvoted.__contains__) if plan.outvoted else ranks
         return tuple([quorum.participants[rank] for rank in ordered if rank not in plan.waiting])
