@@ -136,6 +136,7 @@ def drain(
         raise UsageError(f"procguard drain {OPERATOR_KEY_HINT}")
     wanted_job = parsed("--job", parse_name, job) if job else ""
 
+    # A takeover can move the lighthouse during the wait, so look it up again for each request.
     def current() -> Target:
         return follow(directory, target) if directory else target
 
@@ -223,6 +224,7 @@ def _drain_job(job: JobDirectory, keys: str | None, reason: str, timeout_s: floa
     with _until_job_exits(job.name):
         if lease and keys:
             target = find(lease.address, keys)
+        # A job with its own stop token uses no lease, so this lease remains from a killed launch.
         elif lease and lease.key and not (has_own_token(job) or _is_out_of_reach(job, timeout_s)):
             with suppress(LighthouseUnreachable, UsageError):  # the directory needs no key
                 target = operator_target(job.name, timeout_s)
