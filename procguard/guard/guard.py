@@ -243,6 +243,7 @@ class ProcGuard:
         self._started = True
         with self._reload_lock:
             self._start_services()
+            # This also completes a reload that the previous guard left unfinished, which ``finish`` records.
             outcome = self.failure_handler.resume(self._worker_configs, first=self._adopt_workers)
             self._reload.finish()
             return bool(outcome)
@@ -299,6 +300,7 @@ class ProcGuard:
                 self._service.ping_watchdog()
                 self.state_manager.check_lock()
                 self._check_storage()
+                # Track the terminal, so that ``_on_signal`` can tell its hangup from a request to reload.
                 self._terminal.poll()
             self._service.stopping(self._exit_reason or "stop requested")
             self._log_stop()
@@ -353,6 +355,8 @@ class ProcGuard:
             parts.callback(self._stack.close)
             if self._initialized:
                 self._initialized = False
+                # Read from the bottom. Detection and recovery end first, so that no stopped worker is
+                # restarted. ``close`` records that a shutdown has begun, and ``closed`` that it is complete.
                 parts.callback(self._close_adapter)
                 parts.callback(self.failure_handler.closed)
                 parts.callback(self.process_manager.close)

@@ -382,6 +382,7 @@ class LighthouseAdapter(CommunicationAdapter):
 
     def _handle_notification(self, frame: bytes) -> None:
         # A frame of another ProcGuard version is skipped; _read_snapshot warns about that.
+        # The message follows the topic, which ends with a NUL byte.
         batch = try_decode(frame[frame.find(b"\0") + 1 :])
         if isinstance(batch, NoticeBatch):
             self._report_failures(batch.notices, notify=True)

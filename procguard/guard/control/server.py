@@ -152,7 +152,7 @@ class ControlServer:
             except RuntimeError as error:
                 refusal = f"cannot process the request: {error}"
         with suppress(OSError):
-            connection.sendall(error_line(f"the guard {refusal}; try again later", False))
+            connection.sendall(error_line(f"the guard {refusal}; try again later", usage=False))
         self._drop(connection)
 
     def _admit(self, connection: socket.socket) -> bool:
@@ -191,7 +191,7 @@ class ControlServer:
                 connection.sendall(result)
         except ProtocolError as error:
             with suppress(OSError):
-                connection.sendall(error_line(f"{error}: not a request", True))
+                connection.sendall(error_line(f"{error}: not a request", usage=True))
         except OSError:  # the client disconnected or timed out
             pass
         finally:
@@ -248,7 +248,8 @@ def handle_request(guard: GuardApi, line: bytes) -> bytes:
         verb = read_request(line).verb
         logger.exception("The guard could not %s", verb)
         return error_line(
-            f"the guard could not {verb}: {type(error).__name__}: {error}; see its log for details", False
+            f"the guard could not {verb}: {type(error).__name__}: {error}; see its log for details",
+            usage=False,
         )
 
 

@@ -240,6 +240,7 @@ class MonitoredWorkers:
 
     def _forget_halted_reporters(self, now: float) -> None:
         """Clear the reported state, such as a pause, of each process that is suspended or has exited."""
+        # In the kernel's process states, "T" is suspended and "X" is dead.
         halted = [pid for pid in self._reporters if proc.state_of(pid) in "TX"]
         for pid in halted:
             worker_id = self._reporters.pop(pid)
@@ -275,6 +276,7 @@ class MonitoredWorkers:
                 elif any(isinstance(event, Reported) for event in datagram.events):
                     continue  # progress reports are resent, so this one can be dropped
                 elif all(worker.pid != datagram.pid for worker in self._workers.values()):
+                    # The sender's start event may still be on its way. ``_on_process_start`` replays these.
                     self._unmatched_datagrams.add(datagram, ancestors(datagram.pid), now)
                 # Late datagrams from a worker that has exited are dropped.
 

@@ -30,6 +30,10 @@ that it has finished, and ``exhausted`` narrows that to its restart limit.
 
 A restart's backoff delay does not block the recovery. The process manager accepts the start together with
 its delay, and runs it on its own timer. Until then, the record's ``start_due`` holds the time.
+
+In a ``Recovery``, ``failed`` lists the workers that caused it, ``stop`` those that must exit first, and
+``start`` those to restart, which is decided when the stop step completes. ``at`` indexes the current step.
+``finished`` marks a recovery from clean exits, and not one that is complete.
 """
 
 from __future__ import annotations
@@ -76,6 +80,7 @@ class Chain:
     ) -> None:
         self._has_waiting_threads = others_waiting
         self._deferred: dict[str, Recovery] = {}
+        """For each deferred worker, the recovery as of its restart step, where the follow-up continues."""
         self._state = state
         self._workers = workers
         self._desired = desired
@@ -195,6 +200,7 @@ class Chain:
 
     def _stop(self, recovery: Recovery) -> str:
         unkillable: set[str] = set()
+        # More workers may fail during a stop, so repeat it until no new failure has arrived.
         to_stop = self._merge_new_failures() or recovery.stop
         while to_stop:
             unkillable = self._workers.stop(to_stop, reason_overrides=self._stop_reasons)
@@ -283,6 +289,8 @@ class Chain:
         def change(document: Document) -> Document:
             views = self._workers.views(document, states)
             table = task_table(document)
+            # This recovery is never run or saved. It only lets ``decide_restarts`` apply the limits and
+            # backoff.
             own_recovery = plan.new_recovery(
                 recovery.number, ended, views, table, RecoveryPolicy(stop_all=False), finished=True
             )
@@ -350,12 +358,12 @@ class Chain:
                 self._current_recovery().reassign
                 or self._desired.with_orphans(document, dead) is not document
             ):
-                self._state.update_if_saved(lambda document: change(document, True))
+                self._state.update_if_saved(lambda document: change(document, reassign_tasks=True))
             else:
-                self._state.update_anyway(lambda document: change(document, False))
+                self._state.update_anyway(lambda document: change(document, reassign_tasks=False))
         except StateError as error:
             _log.error("Tasks were not reassigned because the state could not be saved: %s", error)
-            self._state.update_anyway(lambda document: change(document, False))
+            self._state.update_anyway(lambda document: change(document, reassign_tasks=False))
         for worker_id, why in self._current_recovery().left_out:
             _log.warning("Worker %s will not be restarted: %s", worker_id, why)
 

@@ -465,6 +465,7 @@ def _may_run(state: WorkerState, record: WorkerRecord, restart: str, recovers: b
         state in _INACTIVE_STATES and record.left_out.startswith(LEFT_OUT_DEPENDENCY)
     ):
         return False
+    # This includes a worker that an operator has stopped, so that the guard stays up to start it again.
     if state not in _TERMINAL_STATES:
         return True
     if state is WorkerState.FINISHED:
@@ -473,4 +474,5 @@ def _may_run(state: WorkerState, record: WorkerRecord, restart: str, recovers: b
 
 
 def _had_finished(state: WorkerState, record: WorkerRecord) -> bool:
+    """Return whether the record shows a clean exit. A restarted guard sees such a worker as ``STOPPED``."""
     return record.left_out == LEFT_OUT_FINISHED and state in _INACTIVE_STATES

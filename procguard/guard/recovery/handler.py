@@ -15,6 +15,10 @@ methods from a ``ProcessManager`` callback.
 ``Chain`` runs the steps of a recovery, ``DesiredState`` records which workers should run, and its
 ``start_queue`` holds the workers that wait for their ``depends_on``. There is no dedicated recovery thread:
 whichever thread holds the lock recovers all queued failures.
+
+A ``FailureReport`` is queued with ``put``. A recovery dequeues it with ``take``, and ``answer`` then sets its
+``outcome`` for the thread that reported it. Recovery *gives up* if, with ``stop_all_on_failure``, it runs out
+of restarts or attempts. All workers then stay stopped until an operator starts them or the guard restarts.
 """
 
 from __future__ import annotations
@@ -276,6 +280,7 @@ class FailureHandler:
         return report
 
     def _wait_for_outcome(self, report: FailureReport) -> RecoveryOutcome:
+        # The running recovery holds the lock while it waits for its hook, so the hook must not wait in turn.
         if report.outcome is None and in_hook():
             return RecoveryOutcome(OutcomeKind.JOINED, tuple(report.pids))
         if report.outcome is None:
@@ -326,6 +331,8 @@ class FailureHandler:
                 self._desired.reset_failures(self._state.document.workers.keys())
             outcome = self._recover()
             if outcome.kind is not OutcomeKind.GAVE_UP:
+                # Stop the unwanted workers, and then recover the crashed ones, which counts as a restart. The
+                # remaining ones get a normal start below.
                 self._desired.reconcile()
                 dead = self._desired.crashed_between_guards(self._desired.missing(configured))
                 if dead and recovers:
@@ -340,6 +347,7 @@ class FailureHandler:
             left_out = tuple(sorted(errors.items()))
             outcome = RecoveryOutcome(OutcomeKind.DISABLED, tuple(errors), left_out=left_out)
             self._publish(outcome)
+        # An outcome is truthy unless it failed. A later recovery may have given up during the queued starts.
         elif outcome and self.gave_up is not None:
             outcome = self._rejected_outcome()
         if self._state.unsaved:  # with auto_save off, the state file has not been updated yet
@@ -441,6 +449,8 @@ class FailureHandler:
         started: Future[object] = Future()
         with self.between_recoveries() as desired:
             worker_ids = prepare(desired)
+            # Failure reports about these workers are ignored until ``finish``, because their exits are
+            # intended.
             self._failures.replacing += Counter(worker_ids)
         unkillable = self._workers.stop_in_order(worker_ids, reason)
 
@@ -563,6 +573,7 @@ class FailureHandler:
             self._failures.answer(last)
             self._publish(last)
         if self._closing.is_set() or self.gave_up is not None:
+            # No recovery will run, so reject all queued reports, whose threads are waiting for an outcome.
             self._failures.take()
             self._failures.take(finished=True)
             self._failures.answer(self._rejected_outcome())

@@ -161,6 +161,7 @@ class RemoteSession:
             raise NotRegistered(f"{self.worker_id}: this launcher is not registered; register first")
         effects: list[Effect] = []
         for event in heartbeat.events:
+            # The launcher repeats each event until an answer acknowledges it, so skip those already seen.
             if event.seq > self.event_seq:
                 self.event_seq = event.seq
                 effects += self._on_event(event)

@@ -180,6 +180,7 @@ class Launcher:
     # --- the main thread
 
     def _start_up(self) -> None:
+        # Callbacks of the ``ProcessManager`` must not take ``_lock``, so they pass their work to ``_jobs``.
         self._manager.subscribe(lambda event: self._jobs.call(partial(self._on_worker_event, event)))
         self._monitor.set_failure_details_callback(self._on_failures, with_reports=True)
         self._monitor.set_status_callback(lambda worker_id, status, reasons: self._report_due.set())
@@ -193,6 +194,8 @@ class Launcher:
         except GuardUnreachable as error:
             self._log_error_once(error)
         except ProcGuardError as error:
+            # Exiting would stop the adopted worker, so in that case ``_poll_commands`` keeps trying to
+            # register.
             if not adopted:
                 raise
             self._log_error_once(error)
@@ -222,6 +225,7 @@ class Launcher:
         with self._lock:
             for effect in self._core.step(event, time.monotonic()):
                 self._perform(effect)
+            # The core keeps events and command results until the guard has acknowledged them.
             if self._core.has_unconfirmed:
                 self._report_due.set()
         self._wake.set()
