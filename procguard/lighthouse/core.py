@@ -113,6 +113,7 @@ class Core:
         launchers = Launchers(options.settings.join_timeout_s, self.members, self._ids, self._outbox)
         self.node_list = NodeList(options, launches, self.rendezvous.runs, self._ids, self._outbox, now)
         self._accounts = Accounts(options, self.members.jobs, self.rendezvous.runs, self._outbox)
+        # The lighthouse holds back its own alert for a failure while a launcher can post one with the cause.
         self._outbox.withhold = self._accounts.withhold
         self._started_at = now
         self._handlers: dict[type, Callable[[bytes, Any, float], None]] = {
@@ -165,6 +166,7 @@ class Core:
             self._joins.subscribed(event.topic)
         elif type(event) is TopicUnsubscribed:
             self._joins.unsubscribed(event.topic)
+            # Each listener subscribes to a private topic, so the end of that subscription is a disconnect.
             self._leases.connection_lost(event.topic, now)
         elif type(event) is LoopStalled:
             self._loop_stalled(event.gap_s, now)
@@ -201,10 +203,15 @@ class Core:
         )
 
     def _is_fenced(self, now: float) -> bool:
-        """Return whether another lighthouse may have replaced this one. If so, stop its quorums."""
+        """Return whether another lighthouse may have replaced this one. If so, stop its quorums.
+
+        The launcher that hosts this lighthouse renews a lease in shared storage. No other node takes over
+        before ``node_list.lease_until``, so ``step`` calls this only from then on.
+        """
         if not self.node_list.is_retired and self.node_list.retire_if_replaceable(now):
             for job in self.members.jobs.values():
                 if job.standing is not None:
+                    # Members use a standing quorum without asking, so tell them that it is over immediately.
                     job.notices.regroup(
                         Regroup(job.standing.quorum_id, job.standing.formation, at_step=0, is_over=True)
                     )
@@ -255,6 +262,7 @@ class Core:
             return
         member = slot.member
         if member.live:
+            # If the replica's step is below ``peer_step``, a peer has its state, so restarting it is safe.
             peer_step = member.launch.recovery_threshold(member) if member.launch else 0
             self._outbox.send(peer, LookedUp(member.incarnation, member.group_address, peer_step))
         else:
@@ -280,6 +288,7 @@ class Core:
     # --- time
 
     def _loop_stalled(self, gap_s: float, now: float) -> None:
+        """Extend all timeouts by ``gap_s``, during which the lighthouse could not read any heartbeats."""
         self.timers.prolong_all(now, gap_s)
         self.node_list.stalled(gap_s, now)
         for job in self.members.jobs.values():
@@ -311,6 +320,10 @@ class Core:
             self._publish_beacons(now)
 
     def _expire(self, timer: Timer, subject: Any, now: float) -> None:
+        """Handle an expired timer. ``subject`` is the rank, member, job or rendezvous that it was for.
+
+        Some timers only hold back a decision, so it is enough to mark their jobs for ``_end_batch``.
+        """
         if timer is Timer.REQUEST:
             self._quorums.expire(subject, now)
         elif timer is Timer.JOIN:
@@ -332,6 +345,11 @@ class Core:
             self._leases.expire(timer, subject, now)
 
     def _end_batch(self, now: float) -> None:
+        """For each changed job, publish its notifications, and then try to form a quorum or a round.
+
+        ``invalidate_standing`` comes first, because it may add a notification. Acknowledgments come last,
+        because they are the least urgent.
+        """
         for job_id in tuple(self.members.changed_jobs):
             del self.members.changed_jobs[job_id]
             job = self.members.jobs[job_id]

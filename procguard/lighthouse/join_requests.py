@@ -68,6 +68,7 @@ class JoinRequests:
         """The connection and ``Hello`` message of each listener that has yet to subscribe, by topic."""
 
     def hello(self, peer: bytes, hello: Hello, now: float) -> None:
+        # The sender may have known a lighthouse with a higher epoch, which new IDs must exceed.
         self._ids.observe(hello.epoch, hello.replica_id)
         known = self._members.by_token.get(hello.token)
         if known is not None and _rank_key(known) != (hello.job_id, hello.replica_id, hello.group_rank):
@@ -105,6 +106,12 @@ class JoinRequests:
         return max(hello.min_replicas, self._options.min_replicas)
 
     def _admit(self, peer: bytes, hello: Hello, job: Job, now: float) -> None:
+        """Apply the decision of ``admission``. The *holder* is the member that has the sender's replica ID.
+
+        ``REJOIN`` tells the sender that its claim has ended. ``RESUME`` (the same process) and ``JOIN_GROUP``
+        (another rank) keep the holder. The other decisions create a member, with a new incarnation (``JOIN``)
+        or the claimed one (``ADOPT``). Those with ``SUPERSEDE`` first mark the holder as failed.
+        """
         holder = job.members.get(hello.replica_id)
         admitted = admission.admit(hello, holder, job.notices.latest_for(hello.replica_id), self._ids.epoch)
         rejected = admission.rejection(admitted, hello, holder)
@@ -129,6 +136,7 @@ class JoinRequests:
                 job.standing.on_member_rejoin(earlier.member.replica_id, earlier.member.incarnation)
             member = self._new_member(hello, now)
             if earlier is not None:
+                # This timeout doubles with each eviction for slow first steps, which a rejoin must not undo.
                 member.health.warmup_timeout_s = earlier.member.health.warmup_timeout_s
             # Jobs with this prefix are rendezvous of nodes, which track their outcome themselves.
             if not job.job_id.startswith(JOB_PREFIX):
@@ -166,6 +174,7 @@ class JoinRequests:
         self._members.by_token[hello.token] = slot
         reconnected = hello.claim is not None
         if reconnected:
+            # Extend the reconnect timeouts while ranks keep arriving, which takes long in a large job.
             self._timers.reconnected(now, reconnect_timeout_s(self._options.settings))
         if member.complete:
             self._timers.stop(Timer.RECONNECT, member)
@@ -184,6 +193,7 @@ class JoinRequests:
         replaced. A Hello carries the address to which the group's other ranks connect, and a stale address
         must not overwrite the current one.
         """
+        # Only a listener's Hello has a topic, and only a live listener is subscribed to it.
         if hello.topic:
             is_subscribed = hello.topic in self._subscribed_topics
             current_is_subscribed = slot.topic in self._subscribed_topics
@@ -287,12 +297,14 @@ class JoinRequests:
         job.standing = None
         if quorum.formation:
             job.standing = StandingQuorum(quorum, self._options.settings, now)
+            # If a member has already ended, its failure notification has told the others to leave this
+            # quorum.
             job.standing.is_departure_published = any(job.has_ended(*member) for member in quorum.members)
 
     def _invalidate(self, job: Job, quorum: QuorumClaim) -> None:
         """Make the members of an outdated standing quorum stop using it immediately."""
         if quorum.formation:
-            job.notices.regroup(Regroup(quorum.quorum_id, quorum.formation, 0, is_over=True))
+            job.notices.regroup(Regroup(quorum.quorum_id, quorum.formation, at_step=0, is_over=True))
 
     def _restore_member(
         self, job: Job, replica_id: str, incarnation: Incarnation, reporter: Member, now: float

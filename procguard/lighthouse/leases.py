@@ -9,6 +9,9 @@ evicted when any of its ranks:
 
 A *standing quorum* is reused across steps. Its members can train without the lighthouse for a limited time,
 so they are not evicted immediately if they all become unreachable.
+
+These cases have the timers ``LEASE``, ``GRACE``, ``STOPPED`` and ``STALLED``, for which ``Core`` calls
+``expire``. A rank's listener sends its heartbeats, so they continue while the trainer is stopped or stalled.
 """
 
 from __future__ import annotations
@@ -141,6 +144,7 @@ class Leases:
         self._members.end_rank(slot, trigger, Cause(kind, text=text), now)
 
     def _postpone(self, timer: Timer, slot: Slot, now: float) -> None:
+        """Check again shortly. A silent rank becomes suspect, so that a heartbeat cancels the timer."""
         if timer is not Timer.STOPPED:
             slot.suspect = True
             timer = Timer.GRACE
@@ -244,6 +248,11 @@ class Leases:
         member.transition(trigger, now)
 
     def _record_progress(self, slot: Slot, heartbeat: Heartbeat, now: float) -> None:
+        """Restart the stall timeout, because the rank's progress counter or phase has changed.
+
+        The member's ``watchdog`` combines all of its ranks. ``ARM`` records progress and enables its
+        deadline.
+        """
         if heartbeat.phase is not slot.phase:
             slot.member.watchdog.step(PHASE_SIGNALS[heartbeat.phase], now, slot.group_rank)
         elif heartbeat.phase is Phase.HEAL:

@@ -12,6 +12,13 @@ settles conflicting claims. Without spares, idle nodes *regroup*: they change ra
 lapses, a launcher that is out of contact may *take over* by starting another lighthouse. This lighthouse
 *retires* when that may have happened. This fence is here and not in the owner, so that it also holds while
 the owner is frozen.
+
+**Other jobs.** Two jobs may use the same address and settings by accident. Their launchers are then told
+apart by their commands, in ``_may_be_of_other_job``.
+
+A job with replicas has a ``Launch``, whose ``members`` are its replicas, whose ``holders`` are those of the
+last quorum, and whose ``nodes`` list the replicas that each node rank runs. A ``Run`` is the rendezvous of
+one world.
 """
 
 from __future__ import annotations
@@ -123,9 +130,12 @@ class NodeList:
         self._other_commands: set[str] = set()
         """The commands of other jobs that have tried to use the owner's port."""
         self._doubted_since: dict[str, float] = {}
+        """When each launcher with another command than the owner's first asked to join, by token."""
         self._directory = ""
+        """The first checkpoint directory that a launcher has reported, which is passed on to all."""
         self._stop_request = ""
         self._lease_number = 0
+        """The number of the lease's latest renewal, or 0 before the owner's first update."""
         self._grant_count = 0
         self._is_lease_lost = False
         self._has_failure = False
@@ -276,6 +286,7 @@ class NodeList:
         elif launcher.rank is None and request.node_count and not self._outcome(request.job_id, now):
             self._assign_spare(launcher, request, now)
         elif launcher.rank is None and request.node_count:
+            # Training has ended, so a spare is needed only if the model has yet to be saved.
             self._assign_to_save(launcher, request, now)
         if now >= max(self._regroup_at, self._claims_until):
             self._regroup_at = now + REGROUP_S
@@ -293,6 +304,8 @@ class NodeList:
         only a silent one. A launcher's ``step`` is nonzero while a whole replica trains on its node.
         """
         other = self._by_rank.get(rank)
+        # A grant is a pair of epoch and count, so those of a later lighthouse sort higher. ``unset`` is
+        # lowest.
         unset = Incarnation(0, 0)
         if (
             other is not None
@@ -354,6 +367,7 @@ class NodeList:
     def _regroup(self, job_id: str, node_count: int, now: float) -> None:
         """Move the idle nodes of incomplete replicas, if they can complete one and no spare is about to."""
         launch = self._launches.latest.get(job_id)
+        # Regrouping needs several replicas that each span several nodes.
         if launch is None or not 1 < launch.record.replicas < node_count or self._outcome(job_id, now):
             return
         launchers = self._launchers.values()
@@ -376,6 +390,7 @@ class NodeList:
                 self._outbox.log(text, job_id, level=logging.WARNING)
 
     def _state_of(self, job_id: str, rank: int, barred: set[int], now: float) -> RankState:
+        """Classify a node rank for ``moves``, which fills ``VACANT`` ranks with ``IDLE`` nodes."""
         launcher = self._by_rank.get(rank)
         report = self._launches.latest[job_id].nodes.get(rank)
         if self._is_training(job_id, rank):
@@ -405,6 +420,7 @@ class NodeList:
         if launch is None or launch.previous_phase:  # the launcher's step may be of that phase
             return False
         record = launch.current_record()
+        # Replicas report a commit at different times, so a lead of one step proves nothing.
         return not record.is_final and launcher.step > record.step + 1
 
     def _has_trained(self, job_id: str, launcher: _Launcher) -> bool:
@@ -489,5 +505,7 @@ class NodeList:
             return None
         if launch.current_record().is_final:
             return launch.view(now)
+        # Spares are barred from the ranks on which the script failed, so they would otherwise wait
+        # indefinitely.
         has_failed = self._has_failure and not self._count(now).ranked
         return launch.view(now)._replace(outcome=JobOutcome.FAILED) if has_failed else None

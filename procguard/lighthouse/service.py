@@ -129,6 +129,7 @@ class Service:
         self._failed_handshakes = _RateLimitedLog()
         self._refused_keys = _RateLimitedLog()
         self._internal_errors = _RateLimitedLog()
+        # Each message is encoded for its recipients' *level*, which tells what their releases can decode.
         self._levels = PeerLevels()
         self._refused: dict[str, None] = {}
         """The rejection messages that were already logged, oldest first."""
@@ -152,6 +153,7 @@ class Service:
     def run_once(self) -> None:
         deadline = self._core.next_deadline()
         wait_s = min(max(deadline - self._clock(), 0.0), MAX_WAIT_INTERVAL_FRACTION * self._interval_s)
+        # In a burst of heartbeats, sleep and read them in batches instead of waking for each one.
         if self._burst.is_active:
             wait_s = min(wait_s, BURST_POLL_INTERVAL_S)
             self._pause(wait_s)

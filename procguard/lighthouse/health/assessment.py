@@ -164,6 +164,7 @@ def _stall_cause(job: Job, members: Sequence[Member]) -> tuple[str, tuple[str, .
     # A silent or suspended rank blocks the others, whichever phase it reported last.
     busy = [m.replica_id for m in members if any(s.suspect or s.stopped for s in m.slots.values())]
     busy = busy or [member.replica_id for member in members if busy_ranks(member)]
+    # Sources report the heal phase too, so only a member that is behind counts as healing.
     healers = [m for m in members if m.step < job.health.progress.step and not m.request]
     busy = busy or [m.replica_id for m in healers if any(s.phase is Phase.HEAL for s in m.slots.values())]
     if len(busy) == len(members) > 1:

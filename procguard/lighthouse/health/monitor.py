@@ -176,6 +176,7 @@ class HealthMonitor:
             members = sorted([*members, holder], key=lambda member: member.replica_id)
         elif holder is not None and not holder.overdue(now, self._join_timeout_s):
             return Waiting(Reason.TOO_FEW_REPLICAS, len(members), len(members) + 1, (holder.replica_id,))
+        # ``admit`` can run many times before a quorum forms, but each failed step must be counted only once.
         if not health.is_reviewed:
             health.is_reviewed = True
             quarantined = in_quarantine(job)
@@ -300,6 +301,7 @@ class HealthMonitor:
         limit = self._options.quarantine_after
         blamed = nonfinite_blames({m.replica_id: m.nonfinite_steps for m in members}, limit)
         if self._options.evict_stragglers and found and len(times) == len(members):
+            # To be readmitted, a straggler must compute its trial steps within this limit.
             limit_s = SLOWDOWN_TO_RECOVER * median_low(times.values())
             for name in worth_evicting(times, found, progress.step_s or 0.0, len(members) - job.min_replicas):
                 since, commits = job.members[name].health.straggler_since
@@ -314,6 +316,8 @@ class HealthMonitor:
             blame = blamed.get(member.replica_id) if limit else None
             others = [m for m in members if m is not member] if blame else []
             is_safe = blame and (can_continue(job, others) or can_force_heal(member, blame, others, now))
+            # This ends a standing quorum, so set it only if the next review can quarantine or heal the
+            # member.
             member.health.eviction = blame if is_safe else None
 
     def _check_data_path(self, job: Job, members: Sequence[Member], now: float) -> None:
@@ -330,6 +334,7 @@ class HealthMonitor:
             probing.failed = frozenset()
         if self._options.quarantine_after:
             abort_if_link_broken(job, members, self._outbox)
+        # Members legitimately wait during a heal, so a wait is then not a reason to abort or probe.
         is_transferring = bool(healing_replicas(job, members, now, HEAL_COOLDOWN_S))
         if not is_transferring:
             abort_if_failed(job, members, now - BLOCKED_S, self._outbox)
@@ -350,6 +355,7 @@ class HealthMonitor:
         if progress.failed_in_a_row > 1 and Failure.LOCAL not in failures:
             return True
         waiting = [member for member in members if not busy_ranks(member)]
+        # Members that wait for the lighthouse are not using the data path.
         if all(member.request for member in members):
             return False
         quiet_s = min(progress.gap_s(now), now - job.health.formed_at)
@@ -423,6 +429,7 @@ class HealthMonitor:
             began_at = now - gap_s if gap_s > health.progress.stall_after_s else now
             stalls = [incident for incident in health.incidents if incident.kind is HealthIncidentKind.STALL]
             if stalls:
+                # Two stalls without a commit between them must not overlap.
                 began_at = max(began_at, stalls[-1].ended_at or now)
             incident = health.add_incident(
                 HealthIncidentKind.STALL, assessment.culprit, assessment.reason, began_at
@@ -462,6 +469,7 @@ class HealthMonitor:
             is_first = not stall.stack_replica_id
             stall.stack = diagnosis.stack
             stall.stack_replica_id = slot.member.replica_id
+            # Report the stall to the launchers again, now that its stack is known.
             if is_first and assess(job, now).state is HealthState.STALLED:
                 add_stall(job, stall.incident.replica_id, stall.incident.reason, now)
 

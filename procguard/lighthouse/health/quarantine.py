@@ -137,6 +137,7 @@ class Quarantines:
             name = member.replica_id
             blame = blamed[member.replica_id]
             others = [other for other in members if other is not member]
+            # Blaming this member clears those that were quarantined only for failing to reach it.
             cleared = quarantined_because_of(job, name) if blame.fault is Fault.UNREACHABLE else []
             if can_continue(job, [*others, *cleared]):
                 self._quarantine(job, member, blame._replace(peers=(*blame.peers, *_names(cleared))), now)
@@ -207,6 +208,7 @@ class Quarantines:
         record.quarantine = None
         record.errors = 0
         if quarantine.blame.fault is not Fault.ERROR:
+            # ``review`` adds 1 to the score per failed step, and quarantines at ``quarantine_after``.
             record.score = self._options.quarantine_after - 1
         self._members.mark_changed(job.job_id)
         text = f"Replica {member.replica_id} is readmitted: {why}"
@@ -245,6 +247,7 @@ class Quarantines:
             assert quarantine is not None
             if quarantine.is_final or quarantine.is_probing or now < quarantine.probe_at:
                 continue
+            # This is the leniency for reported errors: any one successful trial step is enough.
             can_compute = quarantine.blame.fault is Fault.ERROR and quarantine.has_passed_trial
             if quarantine.trial_failed and not can_compute and self._should_try_healing(job, member):
                 member.health.has_tried_healing |= quarantine.blame.fault is Fault.ERROR

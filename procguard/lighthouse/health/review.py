@@ -94,6 +94,7 @@ class Review:
         health.reviewed_commits = health.progress.commits
         if not commits:
             return
+        # A commit shows that the data was fine, so the members that failed on it are at fault themselves.
         at_fault = health.batches.on_commit()
         assert health.quorum is not None
         quorum_start_step = max([participant.step for participant in health.quorum.participants])
@@ -175,6 +176,8 @@ class Review:
         # reported an error.
         if len(survivors) < len(last.participants):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is Fault.ERROR}
+            # An absent member may only be slow. ``_score_late_arrivals`` judges it once its own report
+            # arrives.
             waiter = next((report for report in reports.values() if report.failure is Failure.TIMEOUT), None)
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
@@ -195,6 +198,7 @@ class Review:
                 is_over_limit = record.errors >= self._limit + record.extra_errors and record.is_at_fault
             else:
                 record.score += 1
+                # If a network probe has confirmed the fault, one failed step is enough.
                 is_over_limit = record.score >= self._limit or blame.is_confirmed
             if is_over_limit:
                 over_limit[name] = blame
@@ -226,6 +230,7 @@ class Review:
         self, job: Job, reports: Mapping[str, StepReport], blamed: Mapping[str, Blame], now: float
     ) -> None:
         health = job.health
+        # A greater ``Failure`` is more specific about the cause.
         worst = max(reports.values(), key=lambda report: report.failure, default=None)
         is_shared = bool(reports) and all(report.failure is Failure.LOCAL for report in reports.values())
         bad_batches = [batch for batch in health.batches.bad.values() if batch.is_certain]

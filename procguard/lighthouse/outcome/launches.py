@@ -95,9 +95,11 @@ class Launches:
         del self._by_id[job_id, launch_id]
 
     def get_or_create(self, job_id: str, launch_id: str) -> Launch[Member]:
+        """Return the launch with this ID. An unknown ID joins the latest launch, unless that has ended."""
         launch = self.find(job_id, launch_id)
         if launch is None:
             launch = self.latest.get(job_id)
+            # With ``is_running=True``, a failed launch counts as running, and so is continued.
             outcome = launch.current_record().outcome(is_running=True) if launch else None
             if launch is None or outcome is not JobOutcome.RUNNING:
                 launch = self._begin(job_id, launch)
@@ -138,13 +140,16 @@ class Launches:
             # killed, for example by a signal, the training still counts as finished. If the script itself
             # returned an error code, it has declared failure. Without a launcher, these cases look the same,
             # so assume a failure.
+            # ``exited_attempt`` is the last attempt in which the script exited deliberately.
             has_crashed = origin.launch_id and departure and origin.exited_attempt != departure.attempt
             launch.current_record().restarted(member.group, revoke_finish=not has_crashed)
+            # ``departed`` adds this attempt's ranks to the set, which ``_is_late_rank`` reads.
             _insert_bounded(launch.started_ranks, member.group, (origin.attempt, set()), GROUPS_KEPT_MAX)
         self._assign(member, launch)
         job.launch = self.latest.get(job.job_id, launch)
 
     def _launch_of(self, job_id: str, member: Member, *, is_new: bool) -> Launch[Member]:
+        """Return the launch of a joining member, and begin one if the module's rules call for that."""
         origin = member.provenance or _NO_PROVENANCE
         launch = self.latest.get(job_id)
         if origin.launch_id:
@@ -172,12 +177,16 @@ class Launches:
         _insert_bounded(launch.members, member.group, member, GROUPS_KEPT_MAX)
 
     def departed(self, member: Member, reason: LeaveReason, is_main: bool | None = None) -> None:
-        """Record that a rank has left or exited. The first rank's ``reason`` applies to the whole replica."""
+        """Record that a rank has left or exited. The first rank's ``reason`` applies to the whole replica.
+
+        ``is_main`` is whether the rank is the job's main process, or None if it did not state that.
+        """
         launch = member.launch
         attempt = (member.provenance or _NO_PROVENANCE).attempt
         if launch is None:
             return
         if member.has_exited:
+            # Another rank has already recorded the departure, but this one may be the main process.
             launch.record.record_role(Departure(member.group, reason, member.step, attempt, is_main=is_main))
             return
         if member.group in launch.started_ranks:
@@ -311,8 +320,10 @@ class Launches:
             start = QuorumStart(launch.previous_step, description=text)
             self._outbox.log(f"Job {job.job_id} {text}", job.job_id, level=logging.WARNING)
         if not launch.has_trained:
+            # This is the launch's first quorum here, so all of its steps so far were trained elsewhere.
             launch.inherited_step = step + lost
         launch.holders = {member.replica_id: member for member in members}
+        # The *synced* members were up to date when they entered a quorum, and have missed none since.
         # A replica that returns from a partition can be far ahead of those that have missed no quorum.
         stayed = launch.synced if any(replica.step >= step - 1 for replica in launch.synced) else set()
         launch.synced = {member for member in members if 0 < step <= member.step or member in stayed}
@@ -348,8 +359,11 @@ def _begins_next_launch(launch: Launch[Member], group: str, origin: Provenance) 
     record = launch.current_record()
     outcome = record.outcome(is_running=True)
     if outcome is not JobOutcome.FINISHED:
+        # Without a launcher, a start after a stop is deliberate. With one, ``get_or_create`` has decided by
+        # ID.
         return outcome is JobOutcome.STOPPED and not origin.launch_id
     last = record.departures.get(group)
+    # ``has_returned`` means that the group has already restarted since that departure.
     has_finished = last is not None and last.reason is LeaveReason.FINISHED and not last.has_returned
     if last is not None and has_finished and last.attempt == origin.attempt:
         # The same process is rejoining after it finished, so its script is starting another training phase.
@@ -387,6 +401,8 @@ def _reached_step(job: Job, launch: Launch[Member]) -> int:
 
 def _is_retry(launch: Launch[Member], members: Sequence[Member], step: int, reached: int) -> bool:
     """Return whether members at ``step`` are only completing steps that a peer has already committed."""
+    # If a connection breaks during a collective, only some replicas commit the step. Repeating it is not a
+    # rollback.
     if step == reached - 1 and any(map(launch.is_holder, members)):
         return True
     return (
@@ -438,6 +454,8 @@ def _may_wait(launch: Launch[Member], members: Sequence[Member], limit_s: float,
     The delay is limited to ``limit_s``, and to about half the timeout of the members' quorum requests.
     """
     asked_at = min([member.health.asked_at for member in members])
+    # ``waiting_since`` is ``inf`` before a wait. The wait starts over once all members have sent new
+    # requests.
     launch.waiting_since = max(asked_at, min(launch.waiting_since, now))
     left_s = min([member.request_expires_at for member in members]) - now
     return now - launch.waiting_since < min(limit_s, left_s)

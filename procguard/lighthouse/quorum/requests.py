@@ -8,6 +8,10 @@ reuse a *standing quorum* for step after step, without new requests, until it is
 is marked as changed. A request's ``round`` is its sequence number, which a retry repeats. A *restored* quorum
 was formed by an earlier lighthouse and reported by its members. An *observer* is a starting replica that only
 fetches the state (see ``observers``).
+
+Three parties must agree to a quorum, in this order: ``rules`` counts the members, ``HealthMonitor.admit`` may
+quarantine some, and ``Launches.admit_quorum`` may wait for a newer state or find that the job has ended. A
+request with ``shrink_only`` closes the quorum to new replicas, and its ``stops`` announces a graceful stop.
 """
 
 from __future__ import annotations
@@ -238,12 +242,14 @@ class QuorumRequests:
             job.join_timeout_expired,
             is_quorum_in_use=standing is not None and standing.may_be_training(now),
         )
+        # A rejoining replica cannot request a quorum until all of its ranks are back, so it is not counted.
         live = [member for member in self._health.eligible(job, now) if not member.is_rejoining]
         requests = [member.request if member.state is MemberState.ALIVE else None for member in live]
         outcome: Formed | Waiting | None = decide_fast_path(requests, conditions)
         if outcome is None:
             outcome = decide(self._statuses(job, live, now), job.last_quorum, conditions)
         job.join_timeout_expired = False
+        # A *source* is a member that sends its state to an observer.
         # The sources' requests were answered with the transfer. They send new ones when it is done.
         if sources := self._observers.start_transfers(job, now, can_form_quorum=isinstance(outcome, Formed)):
             for member in sources:
@@ -265,6 +271,7 @@ class QuorumRequests:
             else:
                 self._form(job, Formed(tuple(admitted), outcome.excluded), start, now)
         elif admitted is Deferral.MEMBERS_CHANGED:
+            # Decide again with the new set of members, without waiting for the join timeout a second time.
             job.join_timeout_expired = conditions.join_timeout_expired
             self.decide(job, now)
         else:
@@ -285,6 +292,7 @@ class QuorumRequests:
         for member in self._health.due_for_trial(job, now):
             assert member.request is not None
             directive = self._health.trial_directive(member)
+            # A quorum of this member alone. It has no real ID, and does not become the job's last quorum.
             trial = Quorum(
                 QuorumId(0, 0), job.job_id, _with_stop_requests(job, [member.request]), directive=directive
             )
@@ -293,7 +301,9 @@ class QuorumRequests:
 
     def _set_waiting(self, job: Job, waiting: Waiting | None, now: float) -> None:
         """Record why no quorum can form yet, and update the timers. Pass None when the wait is over."""
+        # The join timeout runs only while a quorum could form, and is waiting for slower members.
         stragglers = waiting is not None and waiting.only_for_stragglers
+        # Members that wait after a lighthouse restart may be deadlocked. See ``invalidate_restored_quorum``.
         unanswered = (
             waiting is not None
             and waiting.have > 0
@@ -337,6 +347,7 @@ class QuorumRequests:
         job.is_restored_quorum_invalid = True
         absent = [m for m in members if not m.request]
         for member in absent:
+            # This ID is newer than that of any quorum from before the restart.
             self._exclude(member, QuorumId(self._ids.epoch, 0))
         names = join_names([m.replica_id for m in absent])
         text = (
@@ -387,6 +398,7 @@ class QuorumRequests:
             job.standing_quorum_count += 1
             formation = job.standing_quorum_count
         directive = self._health.directive(job, participants)
+        # Tell the members that the job had already reached a later step, or has ended (``is_late``).
         if start.reached_step or start.is_late:
             directive = Directive(lost_step=start.reached_step, is_late=start.is_late, loss=start.description)
         quorum = Quorum(quorum_id, job.job_id, participants, formation, lease_s, directive)
@@ -440,6 +452,7 @@ class QuorumRequests:
         )
 
     def _exclude(self, member: Member, quorum_id: QuorumId) -> None:
+        """Tell a member's listeners that the job continues without it, so that it abandons its old quorum."""
         for slot in member.slots.values():
             self._outbox.send(slot.listener_peer, Excluded(slot.token, quorum_id))
 
@@ -452,6 +465,7 @@ def _estimate_send_time_s(quorum: Quorum) -> float:
 def _is_reusable(participants: Sequence[Participant]) -> bool:
     """Return whether a quorum can be a standing one, in which no member heals or stops."""
     step = participants[0].step
+    # Two members have the same state only if the same quorum has committed their step.
     committed_in = participants[0].committed_in
     for participant in participants:
         if (
@@ -468,6 +482,7 @@ def _is_reusable(participants: Sequence[Participant]) -> bool:
 def _previous_quorum_is_gone(job: Job) -> bool:
     """Return whether all members of the last quorum have exited or been replaced, so that none can return."""
     members = job.last_quorum.members if job.last_quorum else ()
+    # A *dissolved* replica has given one of its nodes to another replica.
     replaced = {member.replica_id for member in job.live()}.union(job.launch.dissolved if job.launch else ())
     return all(
         job.has_ended(name, incarnation)

@@ -15,6 +15,10 @@ runs out.
 
 A field such as ``buffers_blamed_s`` is the time for which a conclusion remains in force, so 0 means that it
 does not apply. A *repeated NaN* is one that has returned after the job went back and repeated the steps.
+
+In the ``Cluster``, ``members`` are the surviving nodes of the last attempt, and ``hosts`` has all live nodes.
+``nodes`` keeps the evidence against each node, which expires with time, and ``place`` leaves out the blamed
+nodes while enough others remain. ``limits`` counts the restarts. One is *stalled* if it reaches no new step.
 """
 
 from __future__ import annotations
@@ -88,15 +92,18 @@ def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
         history = _with_replaced(history, replaced, report.ran_s, cluster)
     placed = cluster._replace(members=placement.nodes)
     has_spare = bool(nodes.spares(placement.history, placed, history.incident.nodes))
+    # This tells the workers whether to request another restart if a NaN is repeated.
     retries_nan = previous.retries_nan
     if report.has_nan:
         # Another restart for a NaN can help only if it runs on other hardware.
         retries_nan = has_moved if report.has_repeated_nan and attempt.has_failed else has_spare
     has_same_nodes = set(placement.nodes) == set(cluster.members)
+    # A pause lets an outage pass. It is of no use against a NaN, or if the faulty node was just replaced.
     can_waiting_help = attempt.has_failed and not (has_moved or report.has_nan)
     decision = Decision(
         pause_s=limits.pause_s(history) if can_waiting_help else 0.0,
         is_cold=history.incident.has_failed_warm or history.standby_blamed_s > 0,
+        # Success will blame the standby, so being cold must be the only difference from the failed attempt.
         is_cold_retry=attempt.has_failed_warm and has_same_nodes and not report.ran_out_of_memory,
         frees_memory=history.buffers_blamed_s > 0 and attempt.is_decision_shared,
         retries_nan=retries_nan and attempt.is_decision_shared,
@@ -151,6 +158,7 @@ def _judge_buffers(history: JobHistory, attempt: Attempt, report: AttemptReport)
         return history
     if attempt.decision.frees_memory:  # a script that leaks memory needs its snapshots to get anywhere
         return history._replace(buffers_blamed_s=0.0, buffers_cleared_s=MEMORY_EVIDENCE_S)
+    # The buffers are *cleared* of blame while the script is known to run out of memory without them.
     if history.buffers_cleared_s and history.incident.stalled_restarts < STALLED_OOM_KILLS_MAX:
         return history
     return history._replace(buffers_blamed_s=MEMORY_EVIDENCE_S)
@@ -231,6 +239,7 @@ def _end(reason: str, history: JobHistory, known: NodeHistory, cluster: Cluster)
 
     Keep the nodes that have seen the last failure, because they report it.
     """
+    # Withdraw the blame from those nodes, or ``place`` would leave them out.
     known = nodes.cleared(known, history.incident.nodes, cluster, "other nodes did not help")
     same_size = cluster._replace(max_nodes=max(cluster.min_nodes, len(cluster.members)))
     return NextAttempt(Decision(reason, ends_job=True, history=history), nodes.place(known, same_size))

@@ -11,6 +11,9 @@ Each agent repeats its whole state in a report (see ``client.rendezvous.session`
 with that state. An ``offer`` in it requests a place in the next round. A ``claim`` is the node's copy of its
 round, which it sends only to a lighthouse that has restarted. A run is *settling* while nodes may still
 reconnect after such a restart.
+
+With replicas, each replica that spans several nodes has its own run, and ``offer.replica`` names it in the
+training job. That job's ``launch`` knows whether another replica has the same state.
 """
 
 from __future__ import annotations
@@ -137,6 +140,7 @@ class RendezvousRequests:
         slot = self._members.find(peer, request.token)
         run = self.runs.get(slot.member.job_id) if slot else None
         if slot is not None and run is not None and slot.member.replica_id in run.nodes:
+            # *Notes* are values that the nodes share. Unlike the store's keys, they outlive a canceled round.
             if run.notes.is_note_request(request):
                 self._outbox.send(peer, run.notes.exchange(slot.member.replica_id, request))
                 return
@@ -177,9 +181,11 @@ class RendezvousRequests:
             run = self.runs[job_id]
             job = self._members.jobs[job_id]
             if self._timers.is_running(Timer.NODES_RECONNECT, job):
+                # After a takeover, the lease shows how long the previous lighthouse's node has been silent.
                 if lease is not None and is_predecessor_lost(run, lease):
                     self._timers.stop(Timer.NODES_RECONNECT, job)
                     self._members.mark_changed(job_id)
+            # A node is replaceable if a spare is waiting, and a mirror or a checkpoint has its state.
             elif slot := replaceable_node(run, _slots(job), self._settings.heartbeat_timeout_s, now):
                 cause = Cause(CauseKind.HEARTBEAT_TIMEOUT, text=f"none for {now - slot.heartbeat_at:.3f} s")
                 self._members.end_rank(slot, Trigger.LEASE_EXPIRED, cause, now)
@@ -264,6 +270,7 @@ class RendezvousRequests:
             del self.runs[job.job_id]
             return
         if run.cancel_reason or run.end is not RunEnd.OPEN:
+            # Release the nodes that are still waiting for a key of this round.
             self._answer(run, run.store.end())
         outcome = run.form(live, self._ids.epoch, settling=settling)
         run.record_time(now)

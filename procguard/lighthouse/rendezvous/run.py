@@ -15,6 +15,10 @@ is reached.
 
 The policy may *exclude* a faulty node, or one that an operator has *drained*. A *spare* is any other node
 that has sent an offer and is not in the round.
+
+A node repeats its report until it is answered, and raises the ``serial`` when its state changes. After a
+lighthouse restart, the report includes a ``claim``, the node's copy of its round. An excluded node *hands
+over* its ranks by writing their snapshot to disk for its replacement.
 """
 
 from __future__ import annotations
@@ -174,6 +178,7 @@ class Run:
         if report.end is not RunEnd.OPEN:
             self.finish(report.end, report.end_reason)
         node.offer = report.offer
+        # ``FINAL`` means that the workers have succeeded, and that their torchrun agent cannot restart them.
         node.can_restart = report.finish is not Finish.FINAL
         if report.offer is not None:
             if is_in_round:
@@ -311,6 +316,8 @@ class Run:
             del self.nodes[name]
         if self.round is None:
             return
+        # Forming a round clears its nodes' offers, so a new offer shows that the node has stopped its
+        # workers.
         for name, known in self.nodes.items():
             if known.offer is not None and self._rank_of(name, known) is not None:
                 self.cancel_round(f"{name} is restarting its workers", node=name)
@@ -379,6 +386,7 @@ class Run:
         requesting = {name: node.offer for name, node in self.nodes.items() if node.offer is not None}
         if not requesting or self.limits is None or self.end is not RunEnd.OPEN:
             return self.waiting
+        # At the restart limit, wait until ``update`` either fails the run or finds a lost node to blame.
         if settling or self.exceeds_restart_limit:
             self.waiting = RoundWaiting(RoundReason.SETTLING, len(requesting), self.limits.min_nodes, ())
             return self.waiting
