@@ -208,6 +208,8 @@ class LogFile:
                 self._run_start = 0
             if detached is not None:
                 with contextlib.suppress(OSError):  # if moving the output fails, ``reconcile`` retries
+                    # The argument is how far the old file may grow before it is truncated, which can lose
+                    # concurrent writes. After the worker's exit, there are none.
                     detached.move_output(0 if is_final else self.bytes_max or 0)
                 size = size_of(self.path)
             self._last_observed_size = size

@@ -6,6 +6,10 @@ threads may only read ``Worker.status``, which is replaced atomically before a c
 - An *orphan* is a descendant that outlives the worker's main process.
 - A *record* is a file that lets a restarted guard find and adopt the worker's process.
 - A *token* is a unique ID in each launched process's environment. Its descendants inherit it.
+
+To stop a worker, ``Lifecycle`` signals the main process, then its orphans, and kills what remains after
+``stop_timeout``. ``context.end_orphans`` only requests a search, which ``manager.OrphanSweeper`` runs for all
+workers together. It passes the result to ``Worker.end_orphans``, and this repeats until no orphan is left.
 """
 
 from __future__ import annotations
@@ -226,6 +230,7 @@ class Worker:
         self._forward_output()
         if process is None:
             self._handle_event(lifecycle.Spawned())
+            # Replaying a start and an exit makes the state machine clean up as it does after any crash.
             self._handle_event(lifecycle.MainProcessExited(None))
             return False
         self._watch(process, record)
@@ -393,6 +398,8 @@ class Worker:
             self._forward_output()
             token = records.new_token(self._name)
             now = time.time()
+            # With these settings, a later guard can stop the worker even if its configuration no longer lists
+            # it.
             ending = config.model_dump(mode="json", include=_STOP_SETTINGS, exclude_defaults=True)
             # Write the record first, so that a guard that dies during the spawn leaves a trace of the
             # process.
@@ -451,6 +458,7 @@ class Worker:
             status = process.status()
         except OSError:  # for example, out of file descriptors; only the exit status is lost
             status = None
+        # The low seven bits hold the fatal signal. The kernel's count of OOM kills explains a SIGKILL.
         oom = status is not None and status & 0x7F == signals.SIGKILL and self._context.oom.has_risen()
         # Do not read an adopted worker's stderr, because it may end with output from an earlier process.
         message = ""
