@@ -3,6 +3,9 @@
 A *rehearsal* runs a script with faults, and without them as a *reference*. The comparison covers the
 optimizer updates after each fault, then the job's end, and then its output files. It stops at the first
 difference.
+
+A run's ``faults`` is the number of faults that were injected. A second reference shows what varies even
+without a fault. ``{out}`` is the placeholder in the user's command for each run's own output directory.
 """
 
 from __future__ import annotations
@@ -199,6 +202,7 @@ class Verdict:
 
     def _name_harmless_variables(self) -> None:
         suspects = find_suspects(self._references, self._run, self._run.faults)
+        # A *periodic* variable, such as a batch index, also starts over in the reference.
         restarted = [suspect for suspect in suspects if suspect.has_started_over and not suspect.is_periodic]
         if restarted:
             self._add("Unsaved", "these had no visible effect, but may have one in the real job:")
