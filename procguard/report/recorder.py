@@ -6,6 +6,10 @@ thread here, and the storage has one in ``writer``, so that neither can block th
 The writer is the one node that stores the record in the checkpoint directory. With replicas, ``follow`` polls
 the lighthouse for events, and sends it this node's diagnoses (*notes*). Without replicas, the launcher
 reports the events itself, through ``started``, ``stepped`` and ``ended``.
+
+In a job without replicas, events use the replica name "". ``described`` creates an event, and
+``RecordBuilder`` turns the events into the record. *Facts* describe the script, its nodes and its saved
+state.
 """
 
 from __future__ import annotations
@@ -86,6 +90,7 @@ class Recorder:
         self._token = uuid4().hex
         self._launch = LaunchState(self._token)
         self._notes: dict[str, tuple[float, FeedEvent]] = {}
+        """The notes that the lighthouse has yet to acknowledge, with their creation times, by unique ID."""
         self._closed: LaunchRecord | None = None
         self._summary: Summary | None = None
         self._is_external = False
@@ -174,6 +179,7 @@ class Recorder:
 
     def stepped(self, step: int | None, idle_s: float = 0.0, first_step: int | None = None) -> None:
         """Record the latest step of a job without replicas, and how long its workers have been idle."""
+        # The record's fields hold at most 63 bits.
         if step is not None and 0 < step < 1 << 63:
             with self._launch.lock:
                 self._launch.builder.stepped(step, self._launch.now(), idle_s, first_step)
@@ -202,7 +208,10 @@ class Recorder:
                 self._launch.node_events.append(event)
             else:
                 self._launch.signaled_at = event.at
+                # Without ``members``, no workers were running, so the signal ends a wait for them.
                 own.waited_until = 0.0 if own.members else event.at
+        # The event reaches the writer through a file. ``feeds`` is empty until this node has recorded
+        # anything.
         if has_peers and own.feeds and self._directory():
             self._writer.share(event)
 
@@ -309,6 +318,7 @@ class Recorder:
             self._launch.outcome = outcome
             self._launch.ended_at = ended_at
             self._writer.finish(awaits_writer=awaits_writer)
+            # Prefer the stored record, so that all nodes print the same figures.
             final = self._writer.final
             record = final or self.current()
             record = closed(record, outcome, record.updated_at)
@@ -360,7 +370,7 @@ class Recorder:
                     self._wake.wait(POLL_S)
 
     def _request(self, job_id: str) -> FeedRequest:
-        roles = bool(self._directory()), self._is_writer()
+        roles = bool(self._directory()), self._is_writer()  # the fields ``can_write`` and ``is_writer``
         with self._launch.lock:
             now = time.monotonic()
             pending = islice(self._notes.items(), NOTES_MAX)
@@ -379,6 +389,7 @@ class Recorder:
         self._writer.is_appointed = answer is not None and answer.writer == self._token
         if answer is not None:
             with self._launch.lock:
+                # The events carry ages instead of times, so date them from this node's time of the request.
                 self._launch.builder.receive(answer, self._launch.began_at + answer.uptime_s)
                 if answer.events:  # the console prints each incident once, so it must be correct by then
                     self._launch.add_node_events(self._launch.builder.record, is_final=False)

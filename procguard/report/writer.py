@@ -8,6 +8,11 @@ Every launcher runs this thread, but only one writes to the checkpoint directory
 - If all nodes that trained are lost, an *orphaned* spare inherits the record in the same way.
 
 The last write adds the HTML page. The other nodes read that final record, so that all print one summary.
+
+An *attempt* is one start of the workers. Each node builds its own record in ``launch.builder``, from a *feed*
+of events: the lighthouse's with replicas, and otherwise its own. ``builder.merge`` adds the history that this
+node has missed from a stored record, and returns whether that record is of the same launch. A spare is
+orphaned while no round runs. It *inherits* the whole stored record, because it has seen no training.
 """
 
 from __future__ import annotations
@@ -152,6 +157,7 @@ class RecordWriter:
             # A successor needs the step time to account for the steps after the last write.
             content = (cursor, builder.record.timed_steps > 0, self._launch.delivered)
             has_changed = role != last_role or content != last_content
+            # The cursor is the builder's position in its feed. Without a feed, nothing has been recorded.
             has_record = directory and (cursor.feed or self._launch.is_orphaned)
             if has_record and (is_last or has_changed or time.monotonic() >= due_at):
                 # Another node may have written in the meantime, so ``_store`` must look the launch up again.
@@ -173,6 +179,7 @@ class RecordWriter:
             write_event(storage_at(locate(self._directory()), store.RETRY_S), event)
 
     def _read_node_events(self, storage: Storage, *, prunes: bool) -> None:
+        """Add the failures and departures that single nodes have witnessed, and stored with ``share``."""
         # A preempted job has no time to read the departures of all its nodes.
         events = self._event_reader.read(
             storage,
@@ -214,6 +221,8 @@ class RecordWriter:
             writes = self._find_launch(storage) != "finished"
         elif not (self._name or self._launch.is_orphaned):
             self._find_launch(storage)
+        # A node that was not appointed can still become the writer below, through a lease. It keeps that role
+        # for as long as the newest write is its own.
         is_by_lease = not writes
         if self._launch.is_orphaned:
             writes = self._inherits(storage)
@@ -223,6 +232,7 @@ class RecordWriter:
             return writes
         # The next lighthouse will take the nodes that leave in the meantime for lost.
         awaits_lighthouse = self.has_feed and not (self.is_answered or is_last)
+        # ``pause`` is set while training is interrupted, which another node's event may explain.
         if writes or awaits_lighthouse or self._launch.builder.record.pause is not None:
             self._read_node_events(storage, prunes=writes)
         page = store.page_name(storage) if is_last else ""
@@ -276,6 +286,8 @@ class RecordWriter:
         if stored is None or not is_same_attempt(self._launch.builder.record, stored):
             return False
         is_leaving = self._launch.signaled_at is not None or self._stop.is_set()
+        # A record has no ``members`` between attempts. While this node waits for the next one, a writer that
+        # has stored the outcome "stopped" has only left, and the launch continues.
         awaits_round = not (self._launch.builder.record.members or is_leaving)
         writes = self._member_lease.should_write(stored, time.monotonic(), awaits_round=awaits_round)
         with self._launch.lock:
@@ -294,6 +306,7 @@ class RecordWriter:
         """Return whether this spare continues the record, because no node that trained is left to do so."""
         launch = self._launch
         (name, stored) = store.newest_launch(storage)
+        # Inherit only the record of a job that has started workers, and was running when this spare arrived.
         if stored is None or not stored.attempt or stored.updated_at < launch.began_at - IN_USE_S:
             return False
         writes = self._spare_lease.should_write(stored, time.monotonic())
@@ -307,6 +320,7 @@ class RecordWriter:
                 launch.previous_step = stored.previous_step
                 launch.earlier_launches_s = stored.earlier_launches_s
                 launch.add_delivered(stored.delivered)
+            # Another node has written the record since, so drop the inherited copy.
             elif not writes and launch.builder.is_inherited:
                 launch.builder = RecordBuilder(uuid4().hex)
         if writes:
@@ -319,12 +333,14 @@ class RecordWriter:
     def _ensure_end_is_stored(self) -> None:
         """Store the end if the writer was lost so recently that no node has replaced it."""
         launch = self._launch
+        # A node awaits the writer only if the whole job ends, and not if it leaves on its own.
         has_ended = launch.outcome == "stopped" or self._awaits_writer
         if self.has_feed or self.is_writing or self.final or not (self.page and has_ended):
             return
         directory = self._directory()
         stopped_at = launch.signaled_at or launch.ended_at or 0.0
         storage = storage_at(locate(directory), store.RETRY_S)
+        # Watch the stored record until it shows a live writer, or its lease expires.
         first = None
         while True:
             name, stored = store.newest_launch(storage)
@@ -379,6 +395,7 @@ class RecordWriter:
             if is_own:
                 self._adopt(stored)
             has_trained = self._launch.builder.record.first_commit_at is not None
+        # The previous launch is the newest stored one, unless that is this launch.
         previous: LaunchRecord | None = stored
         if is_own or stored.updated_at >= self._launch.began_at:  # the writer's node may have started sooner
             previous = store.read_launch(storage, names[-2]) if len(names) > 1 else None

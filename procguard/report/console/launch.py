@@ -48,8 +48,11 @@ class LaunchConsole:
         self.recorder: Recorder | None = None
         self.lighthouse: Contact | None = None
         """Set before ``recorder``, if the job has one."""
+        # ``Publisher`` sets this, to post the job's end. It may be called twice, and only the first call
+        # counts.
         self.on_report_finished: Callable[[Recorder | None, Outcome], None] = lambda recorder, outcome: None
         self.idle_s = 0.0
+        """How long the workers have made no progress, which ``Publisher`` reads."""
         self.is_pausing = False
         """Whether the job has its nodes, and waits before it restarts the workers."""
         self.is_stopped = False
@@ -143,6 +146,8 @@ class LaunchConsole:
         if recorder is not None:
             if self.has_left and self.is_stopped:
                 recorder.left()
+            # Unsaved steps are lost only if the whole job stops. If just this node leaves, the others have
+            # them.
             has_job_stopped = self._outcome(exit_code) == "stopped" and not self.has_left
             saved = self.saved_step if self.relaunch_step is None else self.relaunch_step
             recorder.set_final_step(self.step, saved if has_job_stopped else None)

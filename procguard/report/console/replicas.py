@@ -7,6 +7,9 @@ joins. The first report waits briefly for the second, so that they become one li
 ``GroupConsole`` passes the agents' events to ``on_event``, and the incidents to ``step``. An incident's
 ``back_s`` is None until the job has recovered. A *deliberate error* is one that ProcGuard has raised.
 ``Errors`` prints it once, and ``shorten`` removes its message from later lines.
+
+An agent's events for one failure arrive in this order: ``Raised`` if the error is deliberate,
+``Interrupted``, possibly ``Diagnosed`` with the root cause, and ``Started`` if the replica restarts.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ class _Entry:
 
     @property
     def was_before_joining(self) -> bool:
+        """Whether this is a printed failure without a step, which no later incident may be paired with."""
         return self.is_printed and self.local is not None and self.local.step is None
 
     @property
@@ -72,10 +76,12 @@ class ReplicaLines:
         self._latest: dict[str, _Entry] = {}
         """Each replica's last entry, until the replica is back."""
         self._held: list[_Entry] = []
+        """The entries that are not printed yet, oldest first."""
         self._printed_starts: deque[tuple[str, str]] = deque(maxlen=INCIDENTS_MAX)
         """The replica and text of each printed failed start that the lighthouse has yet to echo."""
         self._divergence_hint = _DIVERGENCE_HINT
         self._seen: set[str] = set()
+        """The keys of all known incidents. ``_ended`` has those from which the job has recovered."""
         self._ended: set[str] = set()
         self._raised: set[str] = set()
         """The replicas whose current attempt has raised a deliberate error."""
@@ -83,6 +89,7 @@ class ReplicaLines:
         """Whether no line since the last deliberate error has stated that training continues."""
 
     def on_event(self, replica: str, event: GroupEvent, now: float) -> list[Line]:
+        """Add an agent's event to the replica's entry, and return the lines that need not wait."""
         entry = self._latest.get(replica)
         if isinstance(event, Diagnosed):
             entry = next((held for held in reversed(self._held_failures(replica)) if held.local), entry)
@@ -136,6 +143,7 @@ class ReplicaLines:
                 self._ended.add(incident.key)
                 # A replica that failed again while it was recovering comes back only once.
                 key = incident.kind == "stall", incident.replica, incident.back_step
+                # A stall is *superseded* if its replica then dropped out, which has its own recovery line.
                 if not incident.is_superseded:
                     recovered.setdefault(key, incident)
         # A failure's line must precede that of its recovery, so stop waiting.
@@ -168,6 +176,7 @@ class ReplicaLines:
         return entry
 
     def _add(self, incident: Incident, now: float) -> None:
+        """Pair a new incident with the agent's report of the same failure, or open an entry for it."""
         if incident.kind in ("stall", "divergence"):
             self._held.append(_Entry(incident.replica, now, incident))
             return
@@ -185,10 +194,12 @@ class ReplicaLines:
         entry.incident = incident
 
     def _repeats_error(self, incident: Incident | None) -> bool:
+        """Return whether the incident only quotes the deliberate error that has just been printed."""
         texts = (incident.cause, incident.root_cause) if incident and self._is_error_current else ()
         return any(self._errors.shorten(text) != text for text in texts)
 
     def _explain(self, entry: _Entry, root_cause: str) -> list[Line]:
+        """Record the root cause. It needs its own line only if the failure's line is already printed."""
         entry.root_cause = root_cause
         if entry.has_error_line or not (root_cause and entry.is_printed):
             return []
@@ -208,6 +219,7 @@ class ReplicaLines:
             has_failed = entry.local is not None and entry.local.is_failure
             if is_ending and is_departure and not has_failed:
                 continue  # the last line states the stop
+            # A worker that died of SIGTERM as part of a departure does not count as a failure.
             was_terminated = entry.local is not None and entry.local.was_terminated
             if has_failed and not (is_departure and was_terminated):
                 self.failures += 1
@@ -238,6 +250,7 @@ class ReplicaLines:
             hint, self._divergence_hint = self._divergence_hint, ""
             return event_line(incident.step, f"{subject} {incident.cause}", hint)
         root_cause = entry.root_cause or ("" if entry.local else incident.root_cause)
+        # A diagnosis that only restates how the process exited adds nothing to the incident's cause.
         repeats_exit = root_cause.endswith(f" failed: {incident.cause.partition(' (')[0]}")
         if root_cause and not repeats_exit:
             what = f"failed: {root_cause}"

@@ -9,6 +9,9 @@ If the lighthouse is unreachable, the reporter or its *deputy* posts a stall or 
 
 A *separate* lighthouse is one that no launcher has started, and may have its own dashboard and webhook. An
 *inherited* setting comes from a lighthouse's environment variable, and so may be meant for that lighthouse.
+
+A receipt is the lighthouse's answer to a report (see ``lighthouse.incidents.accounts``). It also tells one
+other launcher that it is the deputy.
 """
 
 from __future__ import annotations
@@ -137,6 +140,7 @@ class Publisher:
                 if self._has_audience():
                     self._publish(None)
                     self._serve()
+                # The launcher sets its lighthouse before its recorder, so no audience can appear later.
                 elif self._recorder is not None:
                     return
             if self._has_audience():
@@ -150,6 +154,7 @@ class Publisher:
     def _has_audience(self) -> bool:
         """Switch to the console's current lighthouse, and return whether anything receives the account."""
         contact = self._console.lighthouse
+        # If the workers are one replica of a larger job, the lighthouse reports that job itself.
         if self._contact is not contact and not self._settings.is_one_replica:
             if self._observer is not None:
                 self._observer.close()
@@ -177,7 +182,10 @@ class Publisher:
     def _publish(
         self, outcome: Outcome | None, *, posts_without_grant: bool = False
     ) -> AccountReceipt | None:
-        """Publish the account once. Return the lighthouse's receipt, if it has sent one."""
+        """Publish the account once. Return the lighthouse's receipt, if it has sent one.
+
+        ``outcome`` is None while the job continues.
+        """
         record = self._record(outcome)
         account = account_of(
             record,
@@ -187,9 +195,11 @@ class Publisher:
             expects_steps=self._settings.expects_steps,
         )
         is_down = account.state in (AccountState.STALLED, AccountState.RESTARTING)
+        # Once the outage is over, forget the posts that failed during it, so that they are due again.
         while self._postponed and (account.has_ended or not (is_down or self._is_cut_off)):
             self._posted.pop(self._postponed.pop(), None)
         is_leaving = self._console.is_stopped or self._finished.is_set()
+        # Every launcher derives the alerts from its own account. Their keys identify them across nodes.
         due = risk_alerts(account, record.warnings) + self._alerts.due(
             account,
             time.monotonic(),
@@ -215,6 +225,8 @@ class Publisher:
             and (is_down or lacks_steps(account))
             and not (is_leaving or account.has_replicas)
         ):
+            # No grant can arrive, and training seems to have stopped. A node that is cut off never shows a
+            # stall, so ``lacks_steps`` judges by the age of the last commit.
             alert = unreachable_alert(account, record.attempt, socket.gethostname())
             if alert.key not in self._delivered and alert.key not in self._posted:
                 self._post([alert], is_down=True)
@@ -274,6 +286,8 @@ class Publisher:
         began_at = time.monotonic()
         has_ended = not self._console.has_left or self._outcome == "finished"
         was_silent = began_at - self._answered_at > WRITER_SILENT_S
+        # Keep reporting until some node has posted the end, because this one may yet become the reporter. The
+        # loop also ends if there is no lighthouse, or if it does not answer.
         while receipt := self._publish(self._outcome if has_ended else None):
             has_webhook = self._webhook or receipt.has_webhook
             waited_s = time.monotonic() - began_at
@@ -283,6 +297,7 @@ class Publisher:
             else:
                 limit_s = OTHERS_LEAVE_S if has_webhook and receipt.is_reporter else 0.0
             if END in self._delivered or waited_s >= limit_s:
+                # Sign off. Posts that are only queued count as delivered, so that no other node repeats them.
                 keys = tuple(self._posted)[-KEYS_MAX:]
                 self._ask(AccountReport(0, Standing.WAITING, delivered=keys, is_leaving=True, is_last=True))
                 return
@@ -296,18 +311,20 @@ class Publisher:
         contact = self._contact
         if receipt is None or contact is None:
             return self._is_writer
+        # If a launcher's lighthouse was already silent before the end, the reporter may be lost with it.
         has_lost_host = was_silent and not contact.is_separate and not self._console.has_left
         return receipt.is_reporter or (receipt.is_deputy and has_lost_host)
 
     def _report(
         self, standing: Standing, account: Account, alerts: list[Alert], is_leaving: bool
     ) -> AccountReceipt | None:
+        # The lighthouse uses only the reporter's account and alerts, so send them only if this may be it.
         may_report = standing is Standing.WRITER or self._receipt is None or self._receipt.is_reporter
         if standing is Standing.WAITING and account.state is AccountState.FINISHED:
             alerts = []
             self._delivered[END] = None  # the nodes that trained know the figures
         report = AccountReport(
-            0,
+            0,  # ``_ask`` sets the serial number
             standing,
             account if may_report else None,
             tuple(alerts[:ALERTS_MAX]) if may_report else (),
@@ -319,6 +336,7 @@ class Publisher:
         return self._ask(report)
 
     def _ask(self, report: AccountReport) -> AccountReceipt | None:
+        """Send ``report`` under the next serial number, and return its receipt if one arrives in time."""
         assert self._contact is not None
         self._serial += 1
 
@@ -333,7 +351,17 @@ class Publisher:
         self._observer = self._observer or Observer(self._contact.connect(), RECONNECT_AFTER_S)
         report = report._replace(serial=self._serial)
         # The report travels in the request with which launchers poll for events, but asks for none.
-        request = FeedRequest(self._contact.job_id, self._token, "", 0, 0.0, False, False, (), account=report)
+        request = FeedRequest(
+            self._contact.job_id,
+            self._token,
+            feed="",
+            position=0,
+            uptime_s=0.0,
+            can_write=False,
+            is_writer=False,
+            notes=(),
+            account=report,
+        )
         if (answer := self._observer.request(request, read, ANSWER_S)) is None:
             return None
         self._receipt = answer.receipt
@@ -348,6 +376,7 @@ class Publisher:
         contact = self._contact
         if dashboard is None or dashboard.is_serving or (settings.is_port_inherited and not self._recorder):
             return
+        # An inherited port may be meant for the separate lighthouse, so wait for a receipt to show its port.
         if settings.is_port_inherited and contact is not None and contact.is_separate:
             if self._is_lighthouse_old or (self._receipt and self._receipt.http_port == settings.http_port):
                 self._dashboard = None  # the port is the lighthouse's, also while that restarts
