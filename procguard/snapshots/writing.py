@@ -113,6 +113,7 @@ class Write:
 
     def write(self, part: Part, read: ReadChunk) -> None:
         """Stage a part, and publish the checkpoint if all other parts are already staged."""
+        # A *frozen* chunk is known not to change. On a file system, it is written once and then linked.
         linked = part.content_ids if isinstance(self._directory.path, Path) else {}
         began = time.monotonic()
         frozen_s = 0.0

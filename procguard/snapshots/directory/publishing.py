@@ -3,6 +3,10 @@
 Each rank's *part* is first written to a staging place. The writer that finds all parts there checks that they
 cover every tensor, adds the manifest, commits the checkpoint atomically, and deletes expired ones. Several
 writers may do this concurrently, so each accepts that another has published the step first.
+
+The base classes stage and prune. ``_layout`` commits by a rename on a file system, and by creating one object
+in a bucket (``CommitLayout``). A part's *index* lists its tensors. *DCP's files* are the metadata that only
+``torch.distributed.checkpoint`` needs to load the checkpoint.
 """
 
 from __future__ import annotations
@@ -131,6 +135,8 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
         finally:
             self._layout.end_progress(part.step, part.snapshot)
         steps = self.steps()
+        # A *milestone* is kept in addition to the ``keep`` newest checkpoints. ``merits`` reads an existing
+        # checkpoint's reasons to be kept.
         manifest.is_milestone = retention.is_milestone(part.step, part.keep_every, steps, self.merits)
         if retention.is_timed_milestone(manifest.time, part.keep_every_s, steps, self.merits):
             manifest.is_milestone = True

@@ -240,6 +240,7 @@ class SnapshotServer:
         self._report_directory(request.directory)
         self.versions = request.versions or self.versions
         path = locate(request.directory)
+        # The script has moved on from these trainings, so their snapshots need not stay in memory.
         for superseded in map(locate, request.supersedes):
             if self._store.retire(superseded):
                 self._writer.save_and_release(superseded)
@@ -247,6 +248,7 @@ class SnapshotServer:
             with logging_bugs():
                 self._save_abandoned_directories(path)
         mirror_service = self._store.mirror_service(path, self.save)
+        # A worker opens a separate connection for mirroring, which gets no slots.
         if request.mirrors:
             mirror_service.serve_trainer(connection)
             return
@@ -255,10 +257,12 @@ class SnapshotServer:
             self.is_checkpoint_failing = False
             if self._peaks is not None:
                 self._peaks.expect_growth()
+            # The nodes of the previous attempt stop watching each other. Their mirrors remain.
             mirror_service.end_session()
             self._writer.cancel_save()
         slots_by_rank = self._store.slots_for(path, request.ranks or 0)
         self._connections.add(connection)
+        # The workers write their snapshots directly to these descriptors, without further messages.
         for slots in slots_by_rank:
             channel.send(connection, {}, [slot.descriptor for slot in slots])
         self._serve_updates(connection, path)
@@ -278,6 +282,12 @@ class SnapshotServer:
                 self._apply(update, path)
 
     def _apply(self, update: WorkerUpdate, path: Location) -> None:
+        """Handle an update, in which exactly one field is set.
+
+        ``save`` is True while training is blocked, and False once it continues. ``earlier`` counts the steps
+        of the script's earlier trainings, and ``finished`` is the step of its final checkpoint.
+        ``left_early`` means that the script has broken out of its epoch loop.
+        """
         if update.stopped:
             self.stop_requested = True
         elif update.save:

@@ -4,6 +4,10 @@ The launcher does so when training is blocked, a node is lost or leaves, or the 
 needs every rank's *part* of one step, so each node stages its own parts, and the last one publishes them. A
 lost node's parts come from its *mirror*, the copy that another node holds. A ``Handover`` marker makes
 resuming nodes wait for a write in progress.
+
+Lists of snapshots have the newest first. A snapshot's ``name`` is the same on all nodes, and begins with its
+*session*, which identifies one start of one replica's workers. ``Snapshot.write`` and its variants return
+whether the whole checkpoint now exists. ``check_owner`` raises if another running job uses the directory.
 """
 
 from __future__ import annotations
@@ -165,6 +169,7 @@ class SnapshotWriter:
 
     def _end_save(self, canceled: threading.Event) -> None:
         with self._lock:
+            # A newer save may have replaced this one's event.
             if self._cancel_event is canceled:
                 self._cancel_event = None
 
@@ -328,6 +333,10 @@ class SnapshotWriter:
             return own.name in held and own.write_mirror(held[own.name], directory, on_progress)
 
         def write_with_lost_node(own: Snapshot) -> bool:
+            """Write this node's parts, and also the mirror if its node is known to be lost.
+
+            Any other node first gets the time to write its own parts.
+            """
             is_lost = own.name in held and self._lost_ranks.issuperset(held[own.name].by_rank)
             return own.write(directory, on_progress) or (is_lost and write_mirror(own))
 
@@ -369,6 +378,7 @@ class SnapshotWriter:
     def _unsaved(self, directory: CheckpointDirectory) -> list[Snapshot]:
         """Return this node's snapshots, or nothing if the newest is on disk. Also sets ``directory.job``."""
         snapshots = self._store.snapshots(directory.path)
+        # With ``job`` set, another job's checkpoint of a later step does not count as a save.
         directory.job = snapshots[0].metadata.part.job if snapshots else None
         return snapshots if snapshots and not directory.has_step_or_later(snapshots[0].step) else []
 
