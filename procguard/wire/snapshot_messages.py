@@ -3,6 +3,9 @@
 A *member* is a replica that has joined a job. An *incident* is a member's failure or voluntary departure.
 Other problems, such as stalls, are recorded separately as *health incidents*. Times are in seconds, and
 ``age_s`` is the time since an event.
+
+A ``Snapshot`` here is that status, and not a copy of the training state. ``optional_fields`` names the fields
+that a sender of an earlier release may omit.
 """
 
 from __future__ import annotations
