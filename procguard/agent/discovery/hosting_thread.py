@@ -32,7 +32,11 @@ from msgspec.structs import replace
 from procguard.admin.query import Observer
 from procguard.admin.stop_requests import request_file
 from procguard.agent.discovery import hosting, hosting_types
-from procguard.agent.discovery.directory_report import ReportedDirectory, set_variable
+from procguard.agent.discovery.directory_report import (
+    ReportedDirectory,
+    recording,  # noqa: F401 - its released path
+    set_variable,
+)
 from procguard.agent.discovery.embedded_lighthouse import EmbeddedLighthouse, PortPair, bind_address, can_bind
 from procguard.agent.discovery.hosting import Hosting, without_command
 from procguard.agent.discovery.hosting_types import Settings

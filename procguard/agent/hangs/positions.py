@@ -24,9 +24,10 @@ from procguard.agent.hangs.evidence import (
     library_frames,
 )
 from procguard.agent.hangs.limit import Activity
-from procguard.agent.hangs.probe import ANSWER_TIMEOUT_S
 from procguard.agent.workers.hook import WorkerHook, query_hook
 from procguard.system import proc
+
+ANSWER_TIMEOUT_S = 2.0
 
 _SLEEPS = re.compile(rb"^State:\s+S.*^voluntary_ctxt_switches:\s+(\d+)", re.MULTILINE | re.DOTALL)
 _PROCESS_LIBRARIES = re.compile(r"/subprocess\.py|/multiprocessing/|/concurrent/futures/|/joblib/")

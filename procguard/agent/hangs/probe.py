@@ -33,6 +33,7 @@ from procguard.agent.hangs.evidence import (
     library_frames,
     printable,
 )
+from procguard.agent.hangs.positions import ANSWER_TIMEOUT_S, positions  # noqa: F401 - its released path
 from procguard.agent.workers.hook import WorkerHook, query_hook
 from procguard.hook import gil
 from procguard.process.health.process_tree import descendants
@@ -41,7 +42,6 @@ from procguard.system import proc, stacks
 from procguard.system.decoding import resolved
 from procguard.system.text import abridge
 
-ANSWER_TIMEOUT_S = 2.0
 EXIT_GRACE_S = 1.0
 """How long a process may take to exit before it is considered stuck and its stack is dumped."""
 CHILDREN_MAX = 64

@@ -139,6 +139,12 @@ class Plan:
         self.add([asdict(node) for node in nodes], [node.environment for node in nodes])
         return {key: value for key, value in nodes[0].environment.items() if key not in self._volatile}
 
+    def node_imports(self, report: Mapping[str, Any], environment: dict[str, str]) -> NodeImports:
+        """Return the imports of one worker, whose report was passed to ``add``. Kept for earlier releases."""
+        own = sorted(self._user_modules)
+        volatile = sorted(self._volatile)
+        return NodeImports(report["modules"], report["changes"], own, volatile, environment)
+
     def published_imports(self, environment: dict[str, str], read: Collection[str]) -> NodeImports:
         """Return what to publish for the spares.
 

@@ -218,14 +218,14 @@ def _shape(norms: Norms) -> Norms:
     return [norm / total for norm in norms]
 
 
-def distance(left: Norms, right: Norms) -> float:
+def distance(one: Norms, other: Norms) -> float:
     """Return the largest relative difference of a norm, from 0 to 1.
 
     Tiny gradients count less, because one that is zero in theory consists of rounding errors.
     """
-    if len(left) != len(right):
+    if len(one) != len(other):
         return 1.0
-    floor = 0.01 * min(hypot(*left), hypot(*right))
+    floor = 0.01 * min(hypot(*one), hypot(*other))
     return max(
-        (abs(a - b) / max(a, b, floor) for a, b in zip(left, right, strict=True) if a != b), default=0.0
+        (abs(a - b) / max(a, b, floor) for a, b in zip(one, other, strict=True) if a != b), default=0.0
     )
