@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from procguard.agent.hangs.deadlocks import Sample
 from procguard.agent.hangs.evidence import RankState
-from procguard.agent.hangs.probe import ANSWER_TIMEOUT_S, parse
+from procguard.agent.hangs.positions import ANSWER_TIMEOUT_S
+from procguard.agent.hangs.probe import parse
 from procguard.agent.workers.hook import WorkerHook, query_hook
 from procguard.system import proc
 from procguard.system.network.connections import Connection, connections_of
