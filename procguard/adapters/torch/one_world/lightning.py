@@ -40,6 +40,7 @@ from procguard.adapters.torch.one_world.lightning_settings import LightningSetti
 from procguard.adapters.torch.one_world.lightning_state import (
     Creation,
     EpochSums,
+    averaged_tensors,
     clocks,
     create_loaders_again,
     creation_now,
@@ -236,7 +237,10 @@ class _Loop:
             excluded=excluded,
             data=("datamodule",),
             after_load=directories.after_load,
-            always=[(callback, "dirpath") for callback in trainer.checkpoint_callbacks],
+            always=[
+                *((callback, "dirpath") for callback in trainer.checkpoint_callbacks),
+                *averaged_tensors(trainer),
+            ],
         )
         self._session = TrainerSession(
             self._training,

@@ -11,12 +11,14 @@ from contextlib import ExitStack, contextmanager
 from time import monotonic, perf_counter
 from typing import Any, TypedDict
 
+from torch.optim.swa_utils import AveragedModel
+
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch.one_world.lightning_hooks import package_of
 from procguard.adapters.torch.one_world.lightning_versions import PROGRESS_BAR_HOOKS, require_hooks
 from procguard.adapters.torch.one_world.trainer_session import named_by_class, wrap
 from procguard.adapters.torch.state.declared import Registered
-from procguard.adapters.torch.state.objects import assign, members_of
+from procguard.adapters.torch.state.objects import TENSOR, assign, members_of
 from procguard.adapters.torch.state.rng import generator_state, restore_generators
 from procguard.adapters.torch.state.side_effects import AttributeBackup
 
@@ -53,6 +55,27 @@ def clocks(trainer: Any) -> Registered:
         if isinstance(callback, package_of(trainer).callbacks.ThroughputMonitor):
             add(name, getattr(callback, "_t0s", {}), trainer.state.stage, perf_counter)
     return registered
+
+
+def averaged_tensors(trainer: Any) -> Iterator[tuple[Any, str]]:
+    """Yield the owner and key of each tensor that a ``WeightAveraging`` callback holds.
+
+    Several such callbacks share one entry in a checkpoint, so their load hooks give all of them one average.
+    A snapshot therefore holds even the tensors that training has not changed yet.
+    """
+    averaging = getattr(package_of(trainer).callbacks, "WeightAveraging", ())
+    for callback in trainer.callbacks:
+        if isinstance(callback, averaging):
+            for member in vars(callback).values():
+                if isinstance(member, AveragedModel):
+                    yield from _tensor_places(member)
+
+
+def _tensor_places(model: Any) -> Iterator[tuple[Any, str]]:
+    for module in model.modules():
+        for key in members_of(module, with_tensors=True):
+            if key.startswith(TENSOR):
+                yield module, key
 
 
 def lasting_gradients(trainer: Any) -> list[Any]:

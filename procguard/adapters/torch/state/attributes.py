@@ -170,7 +170,8 @@ class Attributes:
                 elif _is_too_large(watch.initial[key]) and is_defined_by_script(owner, key):
                     self._unexamined.append(f"{join(watch.node.path, key)} ({_TOO_LARGE})")
         for owner, key in always:
-            if (path := self.graph.path_of(owner)) in self._watches and hasattr(owner, key):
+            path = self.graph.path_of(owner)
+            if path in self._watches and hasattr(owner, key.removeprefix(objects.TENSOR)):
                 self._watches[path].changed.add(key)
 
     # --- saving -------------------------------------------------------------------------------------

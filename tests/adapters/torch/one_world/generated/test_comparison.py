@@ -65,6 +65,15 @@ RARE_EXAMPLES = [
     *(("checkpointer", {"transform": kind}) for kind in sources.LATER_TRANSFORMS),
     ("checkpointer", {"transform": "composed", "workers": PERSISTENT}),
     ("lightning", {"transform": "composed", "workers": {"num_workers": 1}}),
+    (
+        "lightning",
+        {
+            "BackboneFinetuning": {"unfreeze_backbone_at_epoch": 1},
+            "EMAWeightAveraging": {"decay": 0.5, "update_every_n_steps": 2},
+            "WeightAveraging": {},
+            "faults": [("stop", 0.27)],
+        },
+    ),
     ("lightning", {"keeps_gradients": True}),
     ("lightning", {"form": "endless", "max_epochs": -1, "enable_progress_bar": True}),
     ("lightning", {"max_time": {"seconds": 11}}),
