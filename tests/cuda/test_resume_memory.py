@@ -11,16 +11,17 @@ import pytest
 from tests.cuda.resume_peaks import JOBS, LIBRARIES
 from tests.harness.process import REPOSITORY
 
-IN_CI = ["master weights", "PagedAdamW32bit"]
+IN_CI = ["master weights", "AdamW"]
+"""CI installs bitsandbytes only while the emulator's tests run, so these jobs do not use it."""
 OTHERS = [name for name in JOBS if name not in IN_CI]
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "names", [pytest.param(IN_CI, id="paged"), pytest.param(OTHERS, id="others", marks=pytest.mark.release)]
+    "names", [pytest.param(IN_CI, id="plain"), pytest.param(OTHERS, id="others", marks=pytest.mark.release)]
 )
 def test_a_resume_fits_where_training_fits(tmp_path, names):
-    if not LIBRARIES.exists():
+    if names is OTHERS and not LIBRARIES.exists():
         pytest.skip("bitsandbytes is missing; make test-all runs its pip install")
     command = [sys.executable, "-m", "tests.cuda.resume_peaks", tmp_path, *names]
     ran = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=360, check=False)
