@@ -26,6 +26,10 @@ EPOCHS, STEPS_PER_EPOCH, CHECKPOINT_EVERY = int(os.environ.get("EPOCHS", "4")), 
 SAMPLES = STEPS_PER_EPOCH * 2 * int(os.environ["WORLD_SIZE"])
 LOGS_ITSELF = "own" in FEATURES and rank() == 0
 
+# For one experiment ID in ten, MLflow draws from Python's generator, so that two plain runs would differ.
+file_store = import_module("mlflow.store.tracking.file_store")
+file_store._generate_unique_integer_id = lambda: random.SystemRandom().randrange(10**17, 10**18)
+
 if directory := os.environ.get("OBSERVE"):
     from procguard.adapters.auto import auto_prepare
 
