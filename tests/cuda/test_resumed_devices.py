@@ -138,14 +138,17 @@ def test_a_snapshot_includes_the_work_of_a_side_stream(tmp_path):
         assert average.values.tolist() == [1, 1, 1]
 
 
-def test_a_stream_that_outlasts_the_limit_is_waited_for_only_once(monkeypatch):
+def test_a_stream_that_keeps_outlasting_the_limit_is_waited_for_less_and_less_often(monkeypatch):
     monkeypatch.setattr(side_streams, "TIMEOUT_S", 0.01)
     streams, parameters = side_streams.SideStreams(), tensors_on("cuda")
-    with torch.cuda.stream(torch.cuda.Stream()):
-        kernels.occupy(2)
-    assert streams.wait(parameters) > 0
-    assert streams.wait(parameters) == 0
     torch.cuda.synchronize()
+    with torch.cuda.stream(torch.cuda.Stream()):
+        release = kernels.block()
+    try:
+        assert [snapshot for snapshot in range(20) if streams.wait(parameters)] == [0, 1, 9]
+    finally:
+        release.set()
+        torch.cuda.synchronize()
 
 
 def test_an_optimizers_scalars_stay_in_host_memory(tmp_path):

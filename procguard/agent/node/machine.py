@@ -567,7 +567,7 @@ def presence_after(exit_code: int) -> Presence:
 
 
 def _should_resume(view: OutcomeView, group: _Group) -> bool:
-    """Return whether a group that is on hold must start again, because the job has not ended after all."""
+    """Return whether a group that is on hold must restart, because the job has not ended after all."""
     if view.is_final or view.outcome is JobOutcome.FINISHED:
         return False
     return view.outcome is JobOutcome.RUNNING or group.was_stopped
