@@ -91,6 +91,11 @@ class Reaper:
             _log.error(
                 "Cannot start the reaper process (%s); on_supervisor_death: kill will have no effect", error
             )
+            if self._process is not None:  # it has started, but cannot be watched
+                self._process.kill()
+                self._process.wait()
+                _close_pipe(self._process)
+                self._process = None
             return
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)

@@ -7,6 +7,7 @@ dies.
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import random
@@ -232,6 +233,23 @@ def reapers() -> list[int]:
     """Return the PIDs of the reapers that are children of this process."""
     children = proc.children_of(os.getpid()) or []
     return [pid for pid in children if b"reaper_program.py" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+
+
+@pytest.mark.core
+def test_a_reaper_that_cannot_be_watched_is_replaced_when_the_next_worker_starts(manager, monkeypatch):
+    def fail(pid):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    for name in ("w0", "w1"):
+        manager.register_worker_config(name, {"command": SLEEP_FOREVER, "on_supervisor_death": "kill"})
+    with monkeypatch.context() as patch:
+        patch.setattr("procguard.process.reaper.pidfd_open", fail)
+        manager.start_worker("w0")
+    assert not reapers()
+    manager.start_worker("w1")
+    (reaper,) = until(reapers, "the reaper")
+    manager.close()
+    assert not lives(reaper)
 
 
 @pytest.mark.core
