@@ -244,7 +244,7 @@ LOCAL_WORLD_SIZE = Variable("LOCAL_WORLD_SIZE", integer_parser(1))
 RUNTIME_DIR = Variable("PROCGUARD_RUNTIME_DIR", parse_path)
 """Overrides the directory in which running guards register themselves."""
 MIRRORS = Variable("PROCGUARD_MIRRORS", parse_flag)
-"""Whether a job that is sharded across nodes copies each node's snapshots to another node."""
+"""Whether a job without replicas copies each node's snapshots to another node."""
 DIRECTORY_REPORT = Variable("PROCGUARD_DIRECTORY_REPORT", parse_path)
 """The file to which a launcher writes the checkpoint directory that its trainers use."""
 PREPARED_SUFFIX = ".prepared"
