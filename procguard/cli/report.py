@@ -68,7 +68,7 @@ def report_page(
     """
     zone = datetime.fromtimestamp(now).astimezone().strftime("UTC%z")
     parts = ["# Failure report", f"As of {format_local_time(now)} ({zone})."]
-    if jobs == ():
+    if jobs is not None and not jobs:
         parts.append("The lighthouse has no jobs.")
     for job in jobs or ():
         parts += _job(job, now)

@@ -95,3 +95,8 @@ def test_a_report_without_a_lighthouse_has_no_job_section() -> None:
     text = report_page(None, [], [], NOW)
     assert "No worker has failed." in text
     assert "Job" not in text
+
+
+def test_a_report_mentions_a_lighthouse_without_jobs() -> None:
+    for jobs in (), []:
+        assert "The lighthouse has no jobs." in report_page(jobs, None, [], NOW)
