@@ -1,8 +1,16 @@
 """``procguard drain --whole-job`` through the checkpoint directory. See ``admin.stop_requests``.
 
-The command writes a request file that one launcher polls: the holder of the lighthouse's *lease* or, in a job
-on one node, the launcher whose *stop token* is in the launch's record. That launcher accepts the request by
-deleting the file. The command then follows the record and the lease until the job has exited.
+A running job keeps rewriting a *record* of its launch in the directory. On several nodes, the launcher that
+hosts the lighthouse also renews a *lease* there. ``JobDirectory`` reads both. To stop the job:
+
+1. The command writes a request file that is named after one launcher: the lease's holder or, on a single
+   node, the launcher whose ``stop_token`` is in the record.
+2. That launcher polls the file, and accepts the request by deleting it.
+3. The job saves its state, writes its outcome into the record, and releases the lease or clears the token.
+4. The command sees that, and raises ``JobExited``.
+
+Another launcher may appear in between. If it has taken over the same launch from a lost node, it gets the
+request too. If it belongs to a later launch, it must not, because the user did not ask to stop that one.
 """
 
 from __future__ import annotations
@@ -31,8 +39,8 @@ def request_stop(job: JobDirectory, reason: str, timeout_s: float, *, waits: boo
 
     With ``waits``, raise ``JobExited`` at the end. Otherwise return once the job has the request.
     """
-    job.await_write(timeout_s)
-    if not _recipient(job):
+    job.await_sign_of_life(timeout_s)
+    if not _polled_file(job):
         if job.is_running:
             raise UsageError(
                 f"the job in {job.name!r} accepts no stop request, because its nodes meet at a separate "
@@ -52,10 +60,11 @@ def request_stop(job: JobDirectory, reason: str, timeout_s: float, *, waits: boo
 
 def has_own_token(job: JobDirectory) -> bool:
     """Return whether a job runs that needs no lease. Any lease then remains from a killed launch."""
+    # A killed launch also leaves a token and an unfinished record, so require a recent write too.
     return bool(job.record and job.record.facts.stop_token and job.is_unfinished and job.is_running)
 
 
-def _recipient(job: JobDirectory) -> str:
+def _polled_file(job: JobDirectory) -> str:
     """Return the file that the job's launcher polls, or an empty string."""
     token = job.record.facts.stop_token if job.record and job.is_unfinished else ""
     if job.held_lease and not has_own_token(job):
@@ -74,26 +83,41 @@ class _Request:
         self._is_accepted = False
         self._active_at = time.monotonic()
         self._staged: object = None
-        self._send(_recipient(job))
+        self._send(_polled_file(job))
 
     def follow(self, timeout_s: float, *, waits: bool) -> None:
+        """Poll until the job has accepted the request or, with ``waits``, until it has exited."""
         job = self._job
         while waits or not self._is_accepted:
             time.sleep(POLL_S)
-            recipient = _recipient(job)
-            serial = job.record and job.record.serial
+            previous_file = _polled_file(job)
+            previous_serial = job.record.serial if job.record else None  # increases with each write
             job.refresh()
             if not self._is_accepted and not read_request(job.storage, self._file):
                 self._is_accepted = True
                 click.echo(ACCEPTED)
             if self._has_exited():
                 raise JobExited(f"the job in {job.name!r} has exited")
-            if recipient == self._file == _recipient(job):
-                self._launch = job.launch  # it may only now have stored its first record
-            elif recipient not in ("", self._file) and job.record and job.record.serial != serial:
-                self._send(recipient)  # the record continues, so this is a takeover and not a later launch
+            is_same_launcher = previous_file == self._file == _polled_file(job)
+            if is_same_launcher:
+                self._launch = job.launch  # a launcher that was starting may only now have written its record
+            else:
+                self._resend_after_takeover(previous_file, previous_serial)
             if self._idle_s() > timeout_s:
                 raise LighthouseUnreachable(self._explain_timeout(timeout_s))
+
+    def _resend_after_takeover(self, previous_file: str, previous_serial: int | None) -> None:
+        """Send the request to a new launcher, once it is known to continue the same launch.
+
+        The request went to A, and a poll shows that B holds the lease. B may have taken over, or may be
+        starting a later launch that has no record yet. Only a write to this launch's record *after* B has
+        appeared proves a takeover. Both arguments are therefore from the poll before the latest one.
+        """
+        record = self._job.record
+        had_new_launcher = previous_file not in ("", self._file)
+        was_written_since = record is not None and record.serial != previous_serial
+        if had_new_launcher and was_written_since:
+            self._send(previous_file)
 
     def _send(self, file: str) -> None:
         self._file = file
@@ -107,7 +131,8 @@ class _Request:
 
     def _has_exited(self) -> bool:
         job = self._job
-        if job.launch != self._launch and _recipient(job) != self._file:
+        has_later_launch = job.launch != self._launch and _polled_file(job) != self._file
+        if has_later_launch:
             if not self._is_accepted:
                 raise LighthouseUnreachable(
                     f"the job in {job.name!r} ended without taking the request, and a later launch has "
@@ -115,10 +140,19 @@ class _Request:
                 )
             return True
         if self._file.startswith(LEASE_DIRECTORY):
-            if job.held_lease:
-                return False
-            # A host that leaves on its own also releases the lease, and another node then takes over.
-            return self._is_accepted or not job.is_unfinished
+            return self._has_job_with_lease_exited()
+        return self._has_single_node_exited()
+
+    def _has_job_with_lease_exited(self) -> bool:
+        if self._job.held_lease:
+            return False
+        if self._is_accepted:
+            return True  # the holder has stopped as requested
+        # The holder has left for a reason of its own. Unless the launch has ended, another node takes over.
+        return not self._job.is_unfinished
+
+    def _has_single_node_exited(self) -> bool:
+        job = self._job
         # The record ends before the launcher has written its last snapshot. It clears the token after that.
         is_saving = self._is_accepted and job.record is not None and bool(job.record.facts.stop_token)
         return not (job.is_unfinished or is_saving)

@@ -1,8 +1,9 @@
 """``procguard drain HOST``: moves one node's ranks of a job without replicas to a spare.
 
-A ``Snapshot`` is the lighthouse's status here. Only a job without replicas has a ``run``, which is its
-rendezvous. ``run.nodes`` are the nodes of the current round, and ``called_off`` means that this round was
-canceled.
+A job trains on gpu1 and gpu2, with gpu3 as a spare. For ``procguard drain gpu2``, ``find_node`` looks up that
+host in the lighthouse's status (a ``Snapshot``). ``drain_node`` sends the request, and polls the job's
+``run``, which is its rendezvous. The round is canceled (``called_off``), and the next one forms with gpu1 and
+gpu3. If it lists gpu2 as ``excluded``, the drain has worked. If gpu2 is merely absent, it has failed or left.
 """
 
 from __future__ import annotations
@@ -34,8 +35,18 @@ def find_node(snapshot: Snapshot, name: str, job_id: str) -> tuple[str, RoundNod
     if any(member.replica_id == name for job in jobs if job.run is None for member in job.members):
         return None
     rounds = {job.job_id: job.run.round for job in jobs if job.run and job.run.round}
-    nodes = [(job, node) for job, latest in rounds.items() for node in latest.nodes if node.offer.host]
-    found = [(job, node) for job, node in nodes if name in (node.name, node.offer.host, node.offer.address)]
+    # A node reports its host only if it can take part in a drain.
+    nodes = [
+        (its_job_id, node)
+        for its_job_id, latest in rounds.items()
+        for node in latest.nodes
+        if node.offer.host
+    ]
+    found = [
+        (its_job_id, node)
+        for its_job_id, node in nodes
+        if name in (node.name, node.offer.host, node.offer.address)
+    ]
     if len(found) > 1:
         names = join_names([node.name for _, node in found])
         raise UsageError(f"{name} runs several launchers: name one of {names}")
@@ -54,7 +65,9 @@ def drain_node(
     *,
     waits: bool,
 ) -> None:
-    """Repeat the request until a round has formed without the node, because a takeover can drop it.
+    """Repeat the request until a round has formed without the node, because a new lighthouse forgets it.
+
+    Unless ``waits`` is set, return as soon as the lighthouse has the request.
 
     Raises:
         LighthouseRejected: the job cannot do without the node.
@@ -73,11 +86,13 @@ def drain_node(
                 raise LighthouseError(f"{host} left the job before it was drained")
             click.echo(f"The job continues without {host}. Its launcher is idle, and SIGTERM stops it")
             return
-        if is_settled if run is None else run.status.end is not RunEnd.OPEN:
+        is_job_gone = run is None and is_settled
+        has_job_ended = run is not None and run.status.end is not RunEnd.OPEN
+        if is_job_gone or has_job_ended:
             raise LighthouseError(f"the job ended before {host} was drained")
         if run is None or not run.nodes or run.status.called_off:
-            continue
-        if not run.drain_obstacle:
+            continue  # between two rounds
+        if not run.drain_obstacle:  # why no node can be drained now, such as the lack of a spare
             with suppress(LighthouseUnreachable):
                 send(Drain(job_id, node.name, node.incarnation, StopScope.GROUP, reason))
                 if not is_accepted:

@@ -1,7 +1,16 @@
 """Reads what a checkpoint directory shows of its newest launch, and decides whether that still runs.
 
 A running job keeps rewriting the launch's *record* and, on several nodes, the *lease* that names its
-lighthouse. It counts as running if the record is recent, or if either file is seen to change.
+lighthouse. It counts as running if the record is recent, or if either file is seen to change::
+
+    The job            writes            is_unfinished   is_running   is_stale
+    trains             record and lease  yes             yes          no
+    waits for nodes    only the lease    yes             yes          yes
+    was killed         nothing           yes             no           yes
+    has exited         nothing           no              no           no
+
+If this host's clock is off, a job that trains looks killed at first. A command therefore calls
+``await_sign_of_life`` before it trusts ``is_running``, and ``await_fresh_record`` before ``is_stale``.
 """
 
 from __future__ import annotations
@@ -22,8 +31,9 @@ from procguard.wire.lease_record import LeaseRecord
 
 POLL_S = 0.25
 FRESH_S = WRITE_S + 1.0
-"""A running job rewrites its record every ``WRITE_S``."""
+"""A record whose own timestamp is within this time is current. The job rewrites it every ``WRITE_S``."""
 STALE_S = 2 * WRITE_S
+"""A record that was seen to change is current for this long, whatever its timestamp is."""
 SILENT_S = 15.0
 """A job that was seen to write counts as running for this long, which covers slow storage."""
 CLOCK_SKEW_S_MAX = 3600.0
@@ -38,7 +48,7 @@ class JobDirectory:
     Attributes:
         launch: the name of the newest launch, or empty if there is none.
         record: its record, or None if that is missing or unreadable.
-        changed_at: the monotonic time at which ``refresh`` last saw a launcher's write.
+        changed_at: the monotonic time at which ``refresh`` last saw a write to the record or the lease.
     """
 
     def __init__(self, name: str) -> None:
@@ -50,14 +60,14 @@ class JobDirectory:
         self.lease: LeaseRecord | None = None
         self._read()
         self.changed_at = -inf
-        self._recorded_at = -inf
+        self._record_changed_at = -inf
 
     def refresh(self) -> None:
         before = self._version()
         record = self.record
         self._read()
         if self.record != record:
-            self._recorded_at = time.monotonic()
+            self._record_changed_at = time.monotonic()
         if self._version() != before:
             self.changed_at = time.monotonic()
 
@@ -72,9 +82,9 @@ class JobDirectory:
         if (lease := self.held_lease) is None:
             return None
         address = parse_address(lease.address)
-        # A job on one node writes its lease once, and listens only on loopback.
-        is_private = address.host == LOOPBACK and not lease.is_shared and lease.host != socket.gethostname()
-        return None if is_private else address
+        # A job on one node listens only on loopback. ``is_shared`` means that several nodes use the lease.
+        is_single_node = address.host == LOOPBACK and not lease.is_shared
+        return None if is_single_node and lease.host != socket.gethostname() else address
 
     @property
     def is_unfinished(self) -> bool:
@@ -95,16 +105,16 @@ class JobDirectory:
         if self.record is None or not self.is_unfinished:
             return False
         is_fresh = abs(time.time() - self.record.updated_at) < FRESH_S
-        return not is_fresh and time.monotonic() - self._recorded_at > STALE_S
+        return not is_fresh and time.monotonic() - self._record_changed_at > STALE_S
 
-    def await_record(self, timeout_s: float) -> None:
+    def await_fresh_record(self, timeout_s: float) -> None:
         """If the record seems stale, wait for its next write, because clocks can differ."""
         deadline = time.monotonic() + min(timeout_s, FRESH_S)
         while self.is_stale and time.monotonic() < deadline:
             time.sleep(POLL_S)
             self.refresh()
 
-    def await_write(self, timeout_s: float) -> None:
+    def await_sign_of_life(self, timeout_s: float) -> None:
         """If it is unclear whether the job runs, wait for its next write, because clocks can differ."""
         deadline = time.monotonic() + timeout_s
         while not self.is_running and time.monotonic() < deadline:

@@ -83,10 +83,10 @@ class _View:
         job.refresh()
         self._snapshot = self._ask_lighthouse()
         if self._snapshot is None:
-            job.await_write(self._decide_by - time.monotonic())
+            job.await_sign_of_life(self._decide_by - time.monotonic())
         self.is_running = self._snapshot is not None or job.is_running
         if self.is_running:
-            job.await_record(self._decide_by - time.monotonic())
+            job.await_fresh_record(self._decide_by - time.monotonic())
         if job.record is None and not self.is_running:
             raise LighthouseUnreachable(job.why_not_running())
 

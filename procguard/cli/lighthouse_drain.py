@@ -79,6 +79,28 @@ class DrainTarget(NamedTuple):
         return member.state <= MemberState.SUSPECT
 
 
+class _LighthouseLink(NamedTuple):
+    """Reaches a job's lighthouse. With a ``directory``, it follows a takeover by another node."""
+
+    initial: Target
+    """The lighthouse's address at the start of the command, and the keys for it."""
+    directory: str | None
+    job_id: str
+    timeout_s: float
+
+    def locate(self) -> Target:
+        return follow(self.directory, self.initial) if self.directory else self.initial
+
+    def fetch(self) -> Snapshot:
+        if self.directory:
+            _, snapshot = await_lighthouse(self.directory, self.initial, self.timeout_s)
+            return snapshot
+        return ask(self.initial, self.job_id, self.timeout_s)
+
+    def send(self, request: Drain) -> None:
+        send_command(self.locate(), request, self.timeout_s)
+
+
 @click.command()
 @click.argument("replica", metavar="[REPLICA|HOST]", required=False)
 @click.option(
@@ -135,29 +157,18 @@ def drain(
     if target.keys is None:
         raise UsageError(f"procguard drain {OPERATOR_KEY_HINT}")
     wanted_job = parsed("--job", parse_name, job) if job else ""
-
-    # A takeover can move the lighthouse during the wait, so look it up again for each request.
-    def current() -> Target:
-        return follow(directory, target) if directory else target
-
-    def fetch() -> Snapshot:
-        if directory:
-            return await_lighthouse(directory, target, timeout_s)[1]
-        return ask(target, wanted_job, timeout_s)
-
-    def send(request: Drain) -> None:
-        send_command(current(), request, timeout_s)
-
+    link = _LighthouseLink(target, directory, wanted_job, timeout_s)
     with _until_job_exits(directory or ""):
         if not whole_job and (found := find_node(ask(target, wanted_job, timeout_s), name, wanted_job)):
-            drain_node(*found, reason, fetch, send, waits=not no_wait)
+            job_id, node = found
+            drain_node(job_id, node, reason, link.fetch, link.send, waits=not no_wait)
         else:
             scope = StopScope.JOB if whole_job else StopScope.GROUP
-            _drain_replica(current, name, wanted_job, scope, reason, timeout_s, waits=not no_wait)
+            _drain_replica(link.locate, name, wanted_job, scope, reason, timeout_s, waits=not no_wait)
 
 
 def _drain_replica(
-    current: Callable[[], Target],
+    locate_lighthouse: Callable[[], Target],
     name: str,
     wanted_job: str,
     scope: StopScope,
@@ -166,14 +177,14 @@ def _drain_replica(
     *,
     waits: bool,
 ) -> None:
-    snapshot, job_id, member = fetch_replica(current(), name, wanted_job, timeout_s)
+    snapshot, job_id, member = fetch_replica(locate_lighthouse(), name, wanted_job, timeout_s)
     (wanted,) = [view for view in snapshot.jobs if view.job_id == job_id]
     if wanted.run is not None:
         raise UsageError(f"{name} is a node of an elastic job: send SIGTERM to its procguard-run instead")
     whole_job = scope is StopScope.JOB
 
     def request_drain(replica: DrainTarget) -> None:
-        send_command(current(), Drain(*replica, scope, reason), timeout_s)
+        send_command(locate_lighthouse(), Drain(*replica, scope, reason), timeout_s)
 
     request_drain(DrainTarget(job_id, name, member.incarnation))
     who = (
@@ -188,7 +199,7 @@ def _drain_replica(
         draining = [DrainTarget(job_id, other.replica_id, other.incarnation) for other in ending]
         wait_for_drain(
             dict.fromkeys(draining, snapshot.epoch),
-            lambda: ask(current(), job_id, timeout_s),
+            lambda: ask(locate_lighthouse(), job_id, timeout_s),
             request_drain,
         )
 
@@ -218,27 +229,45 @@ def _check_selection(
 def _drain_job(job: JobDirectory, keys: str | None, reason: str, timeout_s: float, *, waits: bool) -> None:
     """Stop a whole job, preferably through the lighthouse, where replicas agree on their last step."""
     lease = job.held_lease
-    target = None
     if keys and not (lease and lease.key):
         raise UsageError(f"no job with a key runs in {job.name!r}, so --keys would have no effect; remove it")
     with _until_job_exits(job.name):
-        if lease and keys:
-            target = find(lease.address, keys)
-        # A job with its own stop token uses no lease, so this lease remains from a killed launch.
-        elif lease and lease.key and not (has_own_token(job) or _is_out_of_reach(job, timeout_s)):
-            with suppress(LighthouseUnreachable, UsageError):  # the directory needs no key
-                target = operator_target(job.name, timeout_s)
-        if target is not None:
-            _stop_job(job.name, target, reason, timeout_s, waits=waits)
+        lighthouse = _usable_lighthouse(job, keys, timeout_s)
+        if lighthouse is not None:
+            _stop_job(job.name, lighthouse, reason, timeout_s, waits=waits)
         else:
             request_stop(job, reason, timeout_s, waits=waits)
 
 
+def _usable_lighthouse(job: JobDirectory, keys: str | None, timeout_s: float) -> Target | None:
+    """Return the lighthouse that can stop the job, or None to use a request file, which needs no key."""
+    lease = job.held_lease
+    if lease is None:
+        return None
+    if keys:  # the user has passed --keys
+        return find(lease.address, keys)
+    if not lease.key:  # the directory has no key that authorizes commands
+        return None
+    if has_own_token(job):  # a job without a lighthouse runs, and the lease remains from a killed launch
+        return None
+    if _is_out_of_reach(job, timeout_s):
+        return None
+    try:
+        return operator_target(job.name, timeout_s)
+    except (LighthouseUnreachable, UsageError):
+        return None
+
+
 def _is_out_of_reach(job: JobDirectory, timeout_s: float) -> bool:
-    """Return whether this host cannot reach a lighthouse whose node is alive, as behind a firewall."""
+    """Return whether this host cannot reach a lighthouse whose node is alive, as behind a firewall.
+
+    A dead node does not count, because another node takes over, and ``_stop_job`` waits for that.
+    """
     address = job.lighthouse
     before = job.held_lease
-    if not (before and job.record and job.record.facts.mode):  # an earlier release has no other way
+    # An earlier release, which records no ``mode``, can only be stopped through its lighthouse.
+    polls_request_files = bool(job.record and job.record.facts.mode)
+    if not (before and polls_request_files):
         return False
     if address is None:
         return True
@@ -268,7 +297,8 @@ def _stop_job(directory: str, target: Target, reason: str, timeout_s: float, *, 
 def stop_requests(snapshot: Snapshot, reason: str) -> list[Drain]:
     """Return the requests that stop everything at a lighthouse.
 
-    Replicas agree on their last step. If none is running, the launchers stop as they do on SIGTERM.
+    Replicas agree on their last step. If none is running, the launchers stop as they do on SIGTERM. That is
+    unnecessary once the outcome is final: the replicas have ended the job, and none will train again.
     """
     jobs = [job for job in snapshot.jobs if job.run is None]
     live = [(job, member) for job in jobs for member in job.members if member.state <= MemberState.SUSPECT]
