@@ -211,9 +211,10 @@ class Manager(Replica):
             raise
         self._expected_replicas = TrainerSettings.read().num_replica_groups or 0
         where = f"at replica {options.replica_id}"
-        self._stop_signals.install(lambda name: self._request_stop(scope, f"{name} {where}"))
+        self._stop_signals.install(lambda name: self._stop_handler.request(scope, f"{name} {where}"))
         self._stop_timer = stop_timer(
-            options.stop_at, partial(self._request_stop, scope, "the job is approaching its time limit")
+            options.stop_at,
+            partial(self._stop_handler.request, scope, "the job is approaching its time limit"),
         )
 
     @property

@@ -1,10 +1,15 @@
 """Encodes the metadata that a replica shares with the other members of its quorum, in ``Participant.data``.
 
-The lighthouse server forwards the metadata as opaque bytes: ``Description.lines``, then the optional fields.
+The lighthouse forwards the metadata as opaque bytes. All parts but the first are optional::
+
+    settings | state notes | abstains | wants repeat | nonce | step check marker | state checksum
+
+The settings have one line each. The sender appends ``state_notes`` to them, and ``wire.divergence`` adds the
+checksum. Their readers search the raw bytes, so decoding a ``Description`` drops both.
 
 Older releases compare two replicas' metadata line by line. They ignore empty lines, and lines that only one
-side has. A new field must therefore go at the end, after 32 newlines, so that it lies beyond the end of an
-older peer's metadata and is ignored.
+side has. A new field must therefore go at the end, after 32 newlines. It is then ignored unless the older
+peer has at least that many more lines.
 """
 
 from __future__ import annotations
@@ -53,14 +58,19 @@ class Description(NamedTuple):
     @classmethod
     def from_participant(cls, participant: Participant) -> Description:
         """Decode a member's metadata, by removing the optional fields from its end."""
-        text, _ = split_checksum(participant.data)
-        lines, _, nonce = text.removesuffix(_STEP_CHECK_MARKER).partition(_NONCE)
-        checks_steps = text.endswith(_STEP_CHECK_MARKER)
-        repeats = lines.endswith(_WANTS_REPEAT)
-        lines = lines.removesuffix(_WANTS_REPEAT)
-        settings, notes, _ = lines.removesuffix(_ABSTAINS).partition(_STATE_NOTES)
-        named = settings.removesuffix(b"\n" if notes else b"").decode(errors="replace").split("\n")
-        return cls(named, checks_steps, nonce.decode(errors="replace"), lines.endswith(_ABSTAINS), repeats)
+        rest, _ = split_checksum(participant.data)
+        checks_steps = rest.endswith(_STEP_CHECK_MARKER)
+        rest = rest.removesuffix(_STEP_CHECK_MARKER)
+        rest, _, nonce = rest.partition(_NONCE)
+        is_repeat_wanted = rest.endswith(_WANTS_REPEAT)
+        rest = rest.removesuffix(_WANTS_REPEAT)
+        is_abstaining = rest.endswith(_ABSTAINS)
+        rest = rest.removesuffix(_ABSTAINS)
+        settings, notes_marker, _ = rest.partition(_STATE_NOTES)
+        if notes_marker:
+            settings = settings.removesuffix(b"\n")
+        lines = settings.decode(errors="replace").split("\n")
+        return cls(lines, checks_steps, nonce.decode(errors="replace"), is_abstaining, is_repeat_wanted)
 
 
 def difference(first: Participant, second: Participant) -> str:
@@ -80,10 +90,9 @@ def abstains(participant: Participant) -> bool:
 
 def wants_repeat(quorum: Quorum) -> bool:
     """Return whether a member has ``Description.wants_repeat``. Such a quorum lasts for one step."""
-    # A nonzero ``formation`` marks a standing quorum.
-    return not quorum.formation and any(
-        _WANTS_REPEAT in participant.data for participant in quorum.participants
-    )
+    # That member requests a one-step quorum, so a quorum that is reused across steps need not be searched.
+    is_standing = quorum.formation > 0
+    return not is_standing and any(_WANTS_REPEAT in participant.data for participant in quorum.participants)
 
 
 def all_check_steps(quorum: Quorum) -> bool:

@@ -1,21 +1,20 @@
-"""Drives ``StepMachine`` from the training loop, and performs the I/O for its decisions.
+"""Begins and ends the steps of one rank: ``StepMachine`` decides, and ``StepDriver`` performs the I/O.
 
-A step begins with ``start_quorum`` and ends with ``should_commit``. A *round* is one attempt at a step. A
-*standing quorum* is reused across steps. A replica that is behind *heals* by loading a peer's state.
+The training loop makes these calls for each attempt at a step, which is recorded in a ``Round``::
 
-Quorum requests run on the *quorum thread*, and failure notifications arrive on the *failure-handling thread*.
-The failure-handling thread and the process group's threads are limited to two actions. They can mark the
-current round as failed. They can also replace the round's standing quorum with a new quorum, until the round
-starts a collective or calls ``wait_quorum``.
+    manager.start_quorum()
+    loss.backward()              # calls ``Replica.allreduce``, which calls ``wait_quorum``
+    if manager.should_commit():
+        optimizer.step()
 
-``machine.Round`` documents the fields of a round. A *trial* is a round that never commits: a quarantined
-replica's step, or a joining replica's warm-up (its *rehearsal*). A quorum's ``formation`` is nonzero if it is
-standing, and is unrelated to ``Formation``, which does the quorum thread's work.
+1. ``start_quorum`` usually reuses the standing quorum, and sends nothing. Otherwise it submits
+   ``Formation.run`` to the *quorum thread*, which requests a quorum during the forward pass. If this replica
+   is behind, that thread also fetches a peer's state into ``Round.state``.
+2. If a peer fails, ``FencedAbort`` reacts on another thread. Before ``wait_quorum``, it can still save the
+   step with ``_replace_standing_quorum``. After it, the collectives are aborted, and they call ``_fail``.
+3. ``should_commit`` waits for the collectives, loads any fetched state, and lets the replica's ranks vote.
 
-``_abort`` receives the failure notifications, and aborts the affected quorum. ``_phases`` publishes what this
-rank is doing, for hang detection. ``_recorder`` collects the step's errors and timing, from which the
-lighthouse finds faulty replicas. A round's ``plan`` names the peer to heal from, and the ``destinations``
-that heal from this replica. Its ``snapshot`` is this replica's own state, and its ``state`` is a peer's.
+A replica that joins a running job first takes a detour, which is told in the section "joining a running job".
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from functools import partial
 from typing import Any, Literal
 
 from procguard.client.console import recovery_level
-from procguard.client.departure import leave_reason, stop_reason
+from procguard.client.departure import leave_reason
 from procguard.client.group.client import VoteWait
 from procguard.client.healing.device import QueuedWork
 from procguard.client.healing.transport import CheckpointTransport
@@ -47,7 +46,8 @@ from procguard.client.step.machine import QuorumTerms, Round, StepMachine, StepO
 from procguard.client.step.process_group import ProcessGroup, Work, as_process_group
 from procguard.client.step.recorder import StepRecorder, classify_error
 from procguard.client.step.state_check import StateCheck
-from procguard.client.step.stop import STOP_POLL_S, scope_of
+from procguard.client.step.stop import scope_of
+from procguard.client.step.stop_handler import StopHandler, is_single_rank_cut_off
 from procguard.client.step.train_state import DEFAULT_PART, Phases, TrainState
 from procguard.client.step.work import ManagedWork, timeout_or_default
 from procguard.errors import (
@@ -55,13 +55,12 @@ from procguard.errors import (
     CollectiveAborted,
     CollectiveError,
     ProcGuardError,
-    QuorumAbandoned,
     UsageError,
     without_frames,
 )
 from procguard.system.threads import JobRunner, JobThread
 from procguard.wire.divergence import DIVERGED, StateChecksum
-from procguard.wire.messages import Failure, Phase, Quorum, StopScope
+from procguard.wire.messages import Failure, Phase, Quorum
 
 _log = logging.getLogger(__name__)
 
@@ -136,8 +135,9 @@ class StepDriver:
         member = self._membership
         self._machine = StepMachine(options, replica_id, member.group_rank, member.group_world_size)
         timeout_s = options.timeout.total_seconds()
+        # Collects each step's errors and timing, from which the lighthouse finds faulty replicas.
         self._recorder = StepRecorder(timeout_s, clock(), accepts_probes=pg.accepts_probes)
-        self._phases = Phases(self._update_status)
+        self._phases = Phases(self._update_status)  # publishes what this rank does, for hang detection
         pg.track_waits(partial(self._phases.during, Phase.COLLECTIVE))
         self._progress = ManagerProgress(self._phases)
         self._formation = Formation(
@@ -154,6 +154,9 @@ class StepDriver:
             self._state_check.every,
         )
         self._quorum_thread = start_worker("procguard-quorum")
+        self._stop_handler = StopHandler(
+            self._machine, member, self._state, self._phases, self._quorum_thread, fail_round=self._fail
+        )
 
     def set_state_dict_fns(
         self, load_state_dict: Callable[[Any], None] | None, state_dict: Callable[[], Any] | None
@@ -164,41 +167,7 @@ class StepDriver:
         if load_state_dict is not None and state_dict is not None:
             self._state.register(DEFAULT_PART, load_state_dict, state_dict)
 
-    def catch_up(self) -> bool:
-        """Load a running job's state from a peer before the first step. Return whether a state was loaded.
-
-        Call this method once, on all ranks. ``prepare`` calls it automatically. Any changes that the script
-        makes to the loaded state before the first real step are discarded.
-
-        The peers pause only for the state transfer. They then keep training while this replica runs a
-        *rehearsal*: a local step that absorbs startup costs such as compilation, and does not commit. If the
-        peers are too few to train on their own, this replica skips the rehearsal.
-        """
-        self._check_owner()
-        machine = self._machine
-        member = self._membership
-        is_first = not machine.steps_begun and self._catch_up_quorum is None
-        if not (is_first and self._formation.supports_observers and member.can_prefetch_state):
-            return False
-        current = Round(QuorumTerms(settings=tuple(self._required_settings)), self._options.quorum_timeout)
-        current.queued_cuda_work = QueuedWork()
-        with self._phases.during(Phase.QUORUM):
-            self._quorum_thread.submit(partial(self._formation.observe, current)).result()
-            quorum = current.quorum
-            self._catch_up_quorum = quorum
-            if quorum is None or not peers_of(quorum):
-                return False
-            # Either all ranks of the replica load the state, or none does.
-            has_state = member.vote(
-                current.number, current.state is not None, current.timeout.total_seconds()
-            )
-        if not has_state or len(peers_of(quorum)) >= self._options.min_replica_size:
-            self._rehearsal_quorum = quorum
-        if has_state:
-            with self._phases.during(Phase.HEAL):
-                self._load_early(current.state)
-            _log.info("Caught up with the job at step %d", self._committed_step())
-        return has_state
+    # --- beginning a step -----------------------------------------------------------------------------
 
     def start_quorum(
         self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
@@ -223,59 +192,52 @@ class StepDriver:
         """
         self._check_owner()
         limit = timeout_or_default(self._options.quorum_timeout, "timeout", timeout)
-        machine = self._machine
         last = self._machine.round
         terms = QuorumTerms(
             allow_heal, shrink_only, tuple(self._required_settings), self.abstains, self._wants_repeat
         )
-        # The end of the rehearsal has already begun this round. Undo what the script has changed since then.
         if last is not None and last.is_prestarted:
-            last.is_prestarted = False
-            self._reload(last)
-            self._state.cache_peer_state(None)
+            self._enter_prestarted_round(last)
             return
         if last is not None and not last.concluded:
             self._discard(last)
-        if self._rehearsal_quorum is None:
-            self._begin(terms, limit)
-            self._state.cache_peer_state(None)
+        if self._rehearsal_quorum is not None:
+            self._begin_rehearsal(self._rehearsal_quorum, terms, limit)
             return
-        quorum, plan = plan_rehearsal(self._rehearsal_quorum, self._replica_id, self._committed_step())
-        self._recorder.begin()
-        machine.begin(machine.rehearsal_round(terms, limit, quorum, plan), self._clock())
-        self._phases.record_progress()
+        current = self._begin(terms, limit)
+        if current.waits_for_quorum:
+            self.finish_healing()
+        self._state.cache_peer_state(None)  # free any state that was kept while joining
 
-    def _begin(self, terms: QuorumTerms, limit: timedelta, *, is_early: bool = False) -> None:
-        """Begin a round.
+    def _begin(self, terms: QuorumTerms, limit: timedelta, *, will_wait: bool = False) -> Round:
+        """Begin a round, and request a quorum for it unless the standing one can be reused.
 
         Args:
-            is_early: start the round before the next ``start_quorum`` call, and block until the replica has
-                healed. Used at the end of a rehearsal (a local warm-up step).
+            will_wait: the caller will block until the quorum has formed, even with ``use_async_quorum``.
         """
         self._catch_up_quorum = None
-        self._reload(None)
+        self._restore_fetched_state()  # does nothing unless this replica is joining
         machine = self._machine
         step = self._committed_step()
-        allow_heal = terms.allow_heal
         if machine.steps_begun == 1 and (check := getattr(self._transport, "check", None)):
             # Fail early if the state is not serializable, rather than when a peer needs it. This check waits
             # for the second step, because optimizers create their state lazily.
             check({"user": self._state.parts()})
         state_sum = self._state_checksum(step)
-        is_valid = self._membership.is_lease_valid() and self._abort.can_reuse(step)
-        current = machine.next_round(terms, limit, is_valid=is_valid, state_sum=state_sum)
-        current.waits_for_quorum = current.waits_for_quorum or is_early
-        current.may_read_state = current.waits_for_quorum or self._state.is_read_disallowed
-        if (
-            allow_heal
-            and not (current.may_read_state or current.can_reuse)
-            and self._expects_healing(current)
-        ):
+        is_last_quorum_valid = self._membership.is_lease_valid() and self._abort.can_reuse(step)
+        current = machine.next_round(terms, limit, is_valid=is_last_quorum_valid, state_sum=state_sum)
+        current.waits_for_quorum = current.waits_for_quorum or will_wait
+        # After ``disallow_state_dict_read``, the quorum thread blocks until the script declares a read safe.
+        script_guards_reads = self._state.is_read_disallowed
+        current.may_read_state = current.waits_for_quorum or script_guards_reads
+        may_heal = terms.allow_heal and not current.can_reuse  # only a new quorum heals
+        if may_heal and not current.may_read_state and self._expects_healing(current):
             # The quorum thread must not call ``state_dict`` during the forward pass, so read the state now.
             current.snapshot = self._state.snapshot()
         current.queued_cuda_work = QueuedWork()
         self._recorder.begin()
         self._membership.training_thread = threading.get_ident()
+        # A replica with several ranks sends a request even if it ``can_reuse``, because they must all agree.
         if not current.standing:
             current.formed = self._request(current)
         machine.begin(current, self._clock())
@@ -284,44 +246,39 @@ class StepDriver:
             self._replace_standing_quorum()
         self._phases.expect_steps(True)
         self._phases.record_progress()
-        # The script runs more code before its next ``start_quorum``. Keep the fetched state, so that
-        # ``start_quorum`` can load it again.
-        if is_early:
-            self.wait_quorum()
-            if current.behind:
-                self._state.cache_peer_state(current.state)
-        if current.waits_for_quorum:
-            self.finish_healing()
-        current.is_prestarted = is_early
+        return current
+
+    def _expects_healing(self, current: Round) -> bool:
+        return current.expects_healing or self._abort.expects_healing(self._options.min_replica_size)
+
+    def _request(self, current: Round) -> Future[None]:
+        self._abort.begin_round()  # failures no longer abort the previous quorum
+        return self._quorum_thread.submit(partial(self._formation.run, current))
 
     def _state_checksum(self, step: int) -> StateChecksum | None:
-        """Return the checksum of this rank's state if the replicas compare theirs at ``step``, or None."""
+        """Return the checksum of this rank's state if the replicas compare theirs at ``step``, or None.
+
+        They do so for two reasons: periodically (``_state_check``), and after a heal (``_heal_check``).
+        """
         if self._heal_check is not None and self._heal_check.has_failed:
             # The state still differs after a second heal. This value informs the peers, and ends the job.
             return DIVERGED
-        comparison = None if self._heal_check is None else self._heal_check.comparison(step)
-        if comparison is None and not self._state_check.is_due(step):
+        after_heal = None if self._heal_check is None else self._heal_check.comparison(step)
+        if after_heal is None and not self._state_check.is_due(step):
             return None
-        # Skip a comparison that needs the unreachable lighthouse, because it would pause training.
-        if self._is_alone() and not self._formation.compares_directly:
-            return None
+        if is_single_rank_cut_off(self._membership) and not self._formation.compares_directly:
+            return None  # the comparison would pause training until the lighthouse is back
+        if after_heal is not None and not self._committed_without_peers():
+            return self._state_check.checksum(
+                self._state.parts(), heals=after_heal.heal_on_mismatch, healed_at=after_heal.healed_at
+            )
+        return self._state_check.checksum_if_due(step, self._state.parts)
+
+    def _committed_without_peers(self) -> bool:
         last = self._machine.round
-        # ``comparison`` verifies a recent heal. Without a peer to compare with, only the periodic check
-        # remains.
-        if comparison is None or (last and last.has_committed and self._plan().replica_world_size == 1):
-            return self._state_check.checksum_if_due(step, self._state.parts)
-        return self._state_check.checksum(
-            self._state.parts(), heals=comparison.heal_on_mismatch, healed_at=comparison.healed_at
-        )
+        return last is not None and last.has_committed and self._plan().replica_world_size == 1
 
-    def finish_healing(self) -> None:
-        """Wait for the quorum and, if this replica is behind, load a peer's state now.
-
-        With ``use_async_quorum`` the state is otherwise loaded in ``should_commit``. Do not call this between
-        a forward pass and its backward pass.
-        """
-        self.wait_quorum()
-        self._load(self._current_round("finish_healing"))
+    # --- during a step --------------------------------------------------------------------------------
 
     def wait_quorum(self) -> None:
         """Block until this step's quorum has formed.
@@ -341,6 +298,81 @@ class StepDriver:
                     formed.result()
             formed.result()
         current.has_awaited_quorum = True
+
+    def finish_healing(self) -> None:
+        """Wait for the quorum and, if this replica is behind, load a peer's state now.
+
+        With ``use_async_quorum`` the state is otherwise loaded in ``should_commit``. Do not call this between
+        a forward pass and its backward pass.
+        """
+        self.wait_quorum()
+        self._load(self._current_round("finish_healing"))
+
+    def current_step(self) -> int:
+        """Return the number of committed steps. Never blocks.
+
+        On a replica that is behind, the result jumps to the peers' step count once ``wait_quorum`` or a
+        collective has obtained the step's quorum.
+        """
+        current = self._machine.round
+        if current is not None and current.behind and current.has_awaited_quorum and not current.concluded:
+            return self._plan().step
+        return self._committed_step()
+
+    def _replace_standing_quorum(self) -> bool:
+        """Request a new quorum in place of the standing quorum. Return False if the step already used it."""
+        current = self._round
+        return current is not None and current.replace_quorum(self._request)
+
+    def report_error(self, error: Exception) -> None:
+        """Prevent this step from committing, and abort its collectives. Thread-safe.
+
+        If ``error`` is a ``CollectiveError`` from an earlier quorum, this method does nothing.
+
+        A replica that keeps reporting errors while its peers report none is quarantined. A
+        ``CollectiveError`` does not count toward quarantine.
+        """
+        current = self._round
+        if current is None:
+            return
+        current_id = current.quorum.quorum_id.packed if current.quorum else None
+        if isinstance(error, CollectiveError) and error.quorum_id != current_id:
+            return
+        self._fail(current, error, from_training_loop=True)
+
+    def _fail(
+        self, current: Round, error: Exception, *, from_training_loop: bool = False, is_routine: bool = False
+    ) -> None:
+        """Prevent the round from committing, and abort its quorum so that peers stop waiting."""
+        if self._in_forked_child() or current.concluded:
+            return
+        self._recorder.fail(classify_error(error, from_training_loop=from_training_loop), error)
+        if not current.fail(error):
+            return
+        is_quarantined = current.quorum and current.quorum.directive and current.quorum.directive.quarantine
+        failure = self._committed_step(), str(error) or repr(error)
+        is_repeat = failure == self._logged_failure
+        self._logged_failure = failure
+        _log.log(
+            recovery_level(None if is_quarantined or is_routine or is_repeat else error),
+            "Step %d will not commit: %s",
+            *failure,
+        )
+        if current.quorum is not None and not isinstance(error, CollectiveAborted):
+            # A collective can time out while a peer is still downloading this replica's state. Keep the
+            # transfer running in that case, or a slow transfer could never finish.
+            is_serving_state = (
+                isinstance(error, CollectiveError)
+                and current.has_awaited_quorum
+                and bool(current.plan and current.plan.destinations)
+            )
+            self._abort.abort_quorum(
+                current.quorum.quorum_id,
+                f"error in step {self._committed_step()}",
+                keep_transfers=is_serving_state,
+            )
+
+    # --- ending a step --------------------------------------------------------------------------------
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """End the step and return whether to apply the optimizer.
@@ -370,10 +402,7 @@ class StepDriver:
         if not current.has_awaited_quorum:
             self.wait_quorum()
         if current.is_rehearsal:
-            current.conclude()
-            self._rehearsal_quorum = None
-            self._record(current)
-            self._begin(current.terms._replace(abstains=self.abstains), current.timeout, is_early=True)
+            self._end_rehearsal(current)
             return False
         self._verify(current)
         if not current.standing:  # healing happens only in a newly formed quorum
@@ -385,7 +414,7 @@ class StepDriver:
         assert current.quorum is not None
         if current.error is not None and self._plan().destinations:
             self._transport.abort()  # unblock the peers that are waiting to heal from this replica
-        if current.is_trial:
+        if current.is_trial:  # a step that a quarantined replica runs alone, to show whether it works again
             current.fail(ProcGuardError("this replica is quarantined"))
         machine = self._machine
         commits = machine.vote(current)
@@ -401,38 +430,217 @@ class StepDriver:
             self._progress.step(self._committed_step())
         else:
             self._state.fail()
-        is_last = self._apply_stop_request(current.quorum)
+        is_last = self._stop_handler.on_step_end(current.quorum)
         self._record(current)
         if not (commits or is_last):
             machine.check_retries(current, self._state.progress.commit_failures)
         return commits
 
-    def current_step(self) -> int:
-        """Return the number of committed steps. Never blocks.
+    def _verify(self, current: Round) -> None:
+        """Run the checks that precede a commit, and then the backend's barrier if it has one.
 
-        On a replica that is behind, the result jumps to the peers' step count once ``wait_quorum`` or a
-        collective has obtained the step's quorum.
+        An aborted NCCL kernel can look successful to its peers. The barrier confirms that all replicas have
+        completed the same collectives. This backend must want it (``confirms_steps``), and the backends of
+        all members must support it (``checks_steps``).
         """
-        current = self._machine.round
-        if current is not None and current.behind and current.has_awaited_quorum and not current.concluded:
-            return self._plan().step
-        return self._committed_step()
+        try:
+            for check in self._commit_checks:
+                check()
+        except UsageError as error:
+            self._fail(current, UsageError(str(error)))
+            raise
+        if not (current.has_reduced and self._pg.confirms_steps and self._formation.checks_steps):
+            return
+        if self._plan().replica_world_size > 1 and current.error is None:
+            try:
+                with self._phases.during(Phase.COLLECTIVE):
+                    if (barrier := self._start_barrier(current)) is not None:
+                        barrier.wait(self._options.timeout)
+            except CollectiveError as error:
+                self._fail(current, without_frames(error))
 
-    def report_error(self, error: Exception) -> None:
-        """Prevent this step from committing, and abort its collectives. Thread-safe.
+    def _start_barrier(self, current: Round) -> Work | None:
+        return self._pg.confirm(self.current_step())
 
-        If ``error`` is a ``CollectiveError`` from an earlier quorum, this method does nothing.
+    def _load(self, current: Round) -> None:
+        """Load the fetched state, if any. If that fails, the replica stays behind and its peers continue."""
+        state, current.state = current.state, None
+        if state is None:
+            return
+        # Loading now would overwrite a value that the loop has set for this step, such as the learning rate.
+        if name := self._state.find_scalar_set_since(current.snapshot):
+            _log.info("The training loop assigned %r during the step; healing before the next step", name)
+            self._machine.require_blocking_heal()
+            return
+        try:
+            with self._phases.during(Phase.HEAL):
+                self._state.load(state)
+        except CheckpointError as error:
+            if not self._machine.record_load(current, succeeded=False):
+                raise
+            _log.warning("%s; trying again, from another source if there is one", error, exc_info=True)
+        else:
+            self._machine.record_load(current, succeeded=True)
+            _log.info("Healed: this replica is at step %d", self._committed_step())
 
-        A replica that keeps reporting errors while its peers report none is quarantined. A
-        ``CollectiveError`` does not count toward quarantine.
+    def _record_heals(self, current: Round) -> None:
+        """Report the quorum's heals to ``_heal_check``. Standing quorums and trials have no heals."""
+        check = self._heal_check
+        quorum = current.quorum
+        if not (check and quorum and current.plan):
+            return
+        is_standing = quorum.formation > 0
+        if not (is_standing or quorum.is_trial):
+            check.observe(quorum, current.plan, has_healed=current.has_healed)
+
+    def _record(self, current: Round) -> None:
+        """Finish the round's step report and health metrics for the lighthouse."""
+        quorum = current.quorum
+        recorder = self._recorder
+        batch = None
+        update_stats = False
+        if current.has_committed:
+            update_stats = self._plan().replica_rank in self._machine.contributors(current)
+        elif quorum is not None and (index := self._machine.batch_index(current)) is not None:
+            # Name the failed batch, so that the lighthouse can tell bad data from a faulty replica.
+            batch = self._state.progress.batches + index
+            # Trials never commit, but the lighthouse needs their metrics to readmit the replica.
+            update_stats = current.is_trial
+        self._phases.record_progress()
+        recorder.end(
+            quorum.quorum_id.packed if quorum else 0,
+            batch,
+            update_stats=update_stats,
+            has_healed=current.has_healed,
+        )
+        # Skip the health metrics if the lighthouse is too old to use them.
+        if quorum is not None and quorum.directive is not None:
+            self._membership.update_vitals(recorder.compute_us, recorder.nonfinite_steps)
+
+    def _discard(self, last: Round) -> None:
+        """End a step that never reached ``should_commit``."""
+        if last.is_rehearsal:
+            last.conclude()
+            return
+        with self._phases.during(Phase.QUORUM):
+            error = last.formed.exception()
+        if error is None and last.error is None:
+            self._recorder.fail(Failure.LOCAL, ProcGuardError("a step that never reached should_commit"))
+        if last.quorum is not None:  # abort, because peers may be blocked in the discarded step's collectives
+            self._abort.abort_quorum(last.quorum.quorum_id, "the training loop started another step")
+            for work in last.pending:
+                # Waiting on aborted work does not block, and runs its buffer cleanup callback.
+                if isinstance(work, ManagedWork):
+                    work.wait()
+        if error is None:
+            self._transport.disallow_checkpoint()
+            self._record_heals(last)
+        last.conclude()
+        self._state.fail()
+        if last.quorum is not None:
+            self._stop_handler.on_step_end(last.quorum)
+        self._record(last)
+
+    # --- joining a running job ------------------------------------------------------------------------
+    #
+    # The peers are at step 100, and must not wait while this replica compiles its model.
+    #
+    # 1. ``catch_up`` loads the state of step 100, so that the script's setup sees it, and keeps that state.
+    # 2. The first ``start_quorum`` calls ``_begin_rehearsal``. The step runs locally, and compiles the model.
+    # 3. Its ``should_commit`` calls ``_end_rehearsal``, which restores step 100 and *prestarts* the first
+    #    real round. The peers have reached step 130, so this replica loads that state, and keeps it instead.
+    # 4. The script finishes its iteration, and may change the state again, as with ``scheduler.step()``.
+    # 5. The second ``start_quorum`` calls ``_enter_prestarted_round``, which restores step 130.
+
+    def catch_up(self) -> bool:
+        """Load a running job's state from a peer before the first step. Return whether a state was loaded.
+
+        Call this method once, on all ranks. ``prepare`` calls it automatically. Any changes that the script
+        makes to the loaded state before the first real step are discarded.
+
+        The peers pause only for the state transfer. They then keep training while this replica runs a
+        *rehearsal*: a local step that absorbs startup costs such as compilation, and does not commit. If the
+        peers are too few to train on their own, this replica skips the rehearsal.
         """
-        current = self._round
-        if current is None:
-            return
-        current_id = current.quorum.quorum_id.packed if current.quorum else None
-        if isinstance(error, CollectiveError) and error.quorum_id != current_id:
-            return
-        self._fail(current, error, from_training_loop=True)
+        self._check_owner()
+        machine = self._machine
+        member = self._membership
+        is_first = not machine.steps_begun and self._catch_up_quorum is None
+        if not (is_first and self._formation.supports_observers and member.can_prefetch_state):
+            return False
+        current = Round(QuorumTerms(settings=tuple(self._required_settings)), self._options.quorum_timeout)
+        current.queued_cuda_work = QueuedWork()
+        with self._phases.during(Phase.QUORUM):
+            self._quorum_thread.submit(partial(self._formation.observe, current)).result()
+            quorum = current.quorum
+            self._catch_up_quorum = quorum
+            if quorum is None or not peers_of(quorum):
+                return False
+            # Either all ranks of the replica load the state, or none does.
+            has_state = member.vote(
+                current.number, current.state is not None, current.timeout.total_seconds()
+            )
+        can_peers_train = len(peers_of(quorum)) >= self._options.min_replica_size
+        # After a failed fetch, the end of the rehearsal heals this replica before its first real step.
+        if can_peers_train or not has_state:
+            self._rehearse_next_step(quorum)
+        if has_state:
+            with self._phases.during(Phase.HEAL):
+                self._load_early(current.state)
+            _log.info("Caught up with the job at step %d", self._committed_step())
+        return has_state
+
+    def _load_early(self, state: dict[str, Any]) -> None:
+        self._state.load_early(state)
+        self._state_replaced()
+
+    def _rehearse_next_step(self, job_quorum: Quorum) -> None:
+        self._rehearsal_quorum = job_quorum
+
+    def _begin_rehearsal(self, job_quorum: Quorum, terms: QuorumTerms, limit: timedelta) -> None:
+        quorum, plan = plan_rehearsal(job_quorum, self._replica_id, self._committed_step())
+        self._recorder.begin()
+        self._machine.begin(self._machine.rehearsal_round(terms, limit, quorum, plan), self._clock())
+        self._phases.record_progress()
+
+    def _end_rehearsal(self, rehearsal: Round) -> None:
+        """Begin the first real round ahead of its ``start_quorum`` call, and heal in it."""
+        rehearsal.conclude()
+        self._rehearsal_quorum = None
+        self._record(rehearsal)
+        current = self._begin(
+            rehearsal.terms._replace(abstains=self.abstains), rehearsal.timeout, will_wait=True
+        )
+        self.wait_quorum()
+        if current.behind:
+            self._state.cache_peer_state(current.state)
+        self.finish_healing()
+        current.is_prestarted = True
+
+    def _enter_prestarted_round(self, current: Round) -> None:
+        current.is_prestarted = False
+        self._restore_fetched_state(prestarted=current)
+        self._state.cache_peer_state(None)
+
+    def _restore_fetched_state(self, prestarted: Round | None = None) -> None:
+        """Undo the script's changes by loading the kept state again. An error fails ``prestarted``."""
+        try:
+            self._state.reload()
+        except CheckpointError as error:
+            _log.warning("%s; healing in the next quorum", error)
+            self._state.cache_peer_state(None)
+            if prestarted is not None:
+                prestarted.behind = True
+                self._fail(prestarted, without_frames(error))
+
+    def _state_replaced(self) -> None:
+        """Record that the state was loaded outside a step, for example from a checkpoint."""
+        self._machine.state_replaced()
+        self._phases.record_progress()
+        if self._heal_check is not None:
+            self._heal_check.state_loaded()
+
+    # --- stopping -------------------------------------------------------------------------------------
 
     def request_stop(self, scope: Literal["group", "job"] = "group", reason: str = "") -> None:
         """Request a graceful stop; see ``should_stop``. Safe in any thread or signal handler.
@@ -441,7 +649,7 @@ class StepDriver:
             scope: "group" stops all ranks of this replica, and "job" stops all replicas.
             reason: shown in the logs.
         """
-        self._request_stop(scope_of(scope), reason)
+        self._stop_handler.request(scope_of(scope), reason)
 
     def should_stop(self) -> bool:
         """Return whether to stop training. If so, save a checkpoint and call ``shutdown``.
@@ -488,208 +696,6 @@ class StepDriver:
         assert current is not None and current.plan is not None
         return current.plan
 
-    def _expects_healing(self, current: Round) -> bool:
-        return current.expects_healing or self._abort.expects_healing(self._options.min_replica_size)
-
-    def _request(self, current: Round) -> Future[None]:
-        self._abort.begin_round()
-        return self._quorum_thread.submit(partial(self._formation.run, current))
-
-    def _replace_standing_quorum(self) -> bool:
-        """Request a new quorum in place of the standing quorum. Return False if the step already used it."""
-        current = self._round
-        return current is not None and current.replace_quorum(self._request)
-
-    def _fail(
-        self, current: Round, error: Exception, *, from_training_loop: bool = False, is_routine: bool = False
-    ) -> None:
-        """Prevent the round from committing, and abort its quorum so that peers stop waiting."""
-        if self._in_forked_child() or current.concluded:
-            return
-        self._recorder.fail(classify_error(error, from_training_loop=from_training_loop), error)
-        if not current.fail(error):
-            return
-        is_trial = current.quorum and current.quorum.directive and current.quorum.directive.quarantine
-        failure = self._committed_step(), str(error) or repr(error)
-        is_repeat = failure == self._logged_failure
-        self._logged_failure = failure
-        _log.log(
-            recovery_level(None if is_trial or is_routine or is_repeat else error),
-            "Step %d will not commit: %s",
-            *failure,
-        )
-        if current.quorum is not None and not isinstance(error, CollectiveAborted):
-            # A collective can time out while a peer is still downloading this replica's state. Keep the
-            # transfer running in that case, or a slow transfer could never finish.
-            serves = (
-                isinstance(error, CollectiveError)
-                and current.has_awaited_quorum
-                and bool(current.plan and current.plan.destinations)
-            )
-            self._abort.abort_quorum(
-                current.quorum.quorum_id, f"error in step {self._committed_step()}", keep_transfers=serves
-            )
-
-    def _record(self, current: Round) -> None:
-        """Finish the round's step report and health metrics for the lighthouse."""
-        quorum = current.quorum
-        recorder = self._recorder
-        batch = None
-        update_stats = False
-        if current.has_committed:
-            update_stats = self._plan().replica_rank in self._machine.contributors(current)
-        elif quorum is not None and (index := self._machine.batch_index(current)) is not None:
-            # Name the failed batch, so that the lighthouse can tell bad data from a faulty replica.
-            batch = self._state.progress.batches + index
-            # Trials never commit, but the lighthouse needs their metrics to readmit the replica.
-            update_stats = current.is_trial
-        self._phases.record_progress()
-        recorder.end(
-            quorum.quorum_id.packed if quorum else 0,
-            batch,
-            update_stats=update_stats,
-            has_healed=current.has_healed,
-        )
-        # Skip the health metrics if the lighthouse is too old to use them.
-        if quorum is not None and quorum.directive is not None:
-            self._membership.update_vitals(recorder.compute_us, recorder.nonfinite_steps)
-
-    def _verify(self, current: Round) -> None:
-        """Run the checks that precede a commit, and then the backend's barrier if it has one."""
-        try:
-            for check in self._commit_checks:
-                check()
-        except UsageError as error:
-            self._fail(current, UsageError(str(error)))
-            raise
-        if not (current.has_reduced and self._pg.confirms_steps and self._formation.checks_steps):
-            return
-        if self._plan().replica_world_size > 1 and current.error is None:
-            try:
-                with self._phases.during(Phase.COLLECTIVE):
-                    if (barrier := self._start_barrier(current)) is not None:
-                        barrier.wait(self._options.timeout)
-            except CollectiveError as error:
-                self._fail(current, without_frames(error))
-
-    def _start_barrier(self, current: Round) -> Work | None:
-        return self._pg.confirm(self.current_step())
-
-    def _load(self, current: Round) -> None:
-        """Load the fetched state, if any. If that fails, the replica stays behind and its peers continue."""
-        state, current.state = current.state, None
-        if state is None:
-            return
-        # Loading now would overwrite a value that the loop has set for this step, such as the learning rate.
-        if name := self._state.find_scalar_set_since(current.snapshot):
-            _log.info("The training loop assigned %r during the step; healing before the next step", name)
-            self._machine.require_blocking_heal()
-            return
-        try:
-            with self._phases.during(Phase.HEAL):
-                self._state.load(state)
-        except CheckpointError as error:
-            if not self._machine.record_load(current, succeeded=False):
-                raise
-            _log.warning("%s; trying again, from another source if there is one", error, exc_info=True)
-        else:
-            self._machine.record_load(current, succeeded=True)
-            _log.info("Healed: this replica is at step %d", self._committed_step())
-
-    def _load_early(self, state: dict[str, Any]) -> None:
-        self._state.load_early(state)
-        self._state_replaced()
-
-    def _reload(self, early_round: Round | None) -> None:
-        """Reload the state that a joining replica fetched, to undo changes made during setup or warm-up.
-
-        If reloading fails, ``early_round`` is marked as failed.
-        """
-        try:
-            self._state.reload()
-        except CheckpointError as error:
-            _log.warning("%s; healing in the next quorum", error)
-            self._state.cache_peer_state(None)
-            if early_round is not None:
-                early_round.behind = True
-                self._fail(early_round, without_frames(error))
-
-    def _state_replaced(self) -> None:
-        """Record that the state was loaded outside a step, for example from a checkpoint."""
-        self._machine.state_replaced()
-        self._phases.record_progress()
-        if self._heal_check is not None:
-            self._heal_check.state_loaded()
-
-    def _record_heals(self, current: Round) -> None:
-        """Report the quorum's heals to ``_heal_check``. Standing quorums and trials have no heals."""
-        check = self._heal_check
-        quorum = current.quorum
-        if check and quorum and current.plan and not (quorum.formation or quorum.is_trial):
-            check.observe(quorum, current.plan, has_healed=current.has_healed)
-
-    def _discard(self, last: Round) -> None:
-        """End a step that never reached ``should_commit``."""
-        if last.is_rehearsal:
-            last.conclude()
-            return
-        with self._phases.during(Phase.QUORUM):
-            error = last.formed.exception()
-        if error is None and last.error is None:
-            self._recorder.fail(Failure.LOCAL, ProcGuardError("a step that never reached should_commit"))
-        if last.quorum is not None:  # abort, because peers may be blocked in the discarded step's collectives
-            self._abort.abort_quorum(last.quorum.quorum_id, "the training loop started another step")
-            for work in last.pending:
-                # Waiting on aborted work does not block, and runs its buffer cleanup callback.
-                if isinstance(work, ManagedWork):
-                    work.wait()
-        if error is None:
-            self._transport.disallow_checkpoint()
-            self._record_heals(last)
-        last.conclude()
-        self._state.fail()
-        if last.quorum is not None:
-            self._apply_stop_request(last.quorum)
-        self._record(last)
-
-    def _request_stop(self, scope: StopScope, reason: str) -> None:
-        stop = self._machine.stop
-        # This method may run in a signal handler, which must not take locks. ``_call_later`` takes a lock, so
-        # delegate it to the quorum thread.
-        if not stop.requested.scope:
-            self._quorum_thread.submit(partial(self._call_later, 0.0, partial(self._watch_stop, None, 0.0)))
-        stop.request(scope, reason)
-        self._membership.update_status(stop_scope=stop.requested.scope)
-
-    def _watch_stop(self, blocked_round: Round | None, waited_s: float) -> None:
-        """Fail the current step if a blocked collective delays a requested stop for too long.
-
-        Reschedules itself on the failure-handling thread until the stop takes effect.
-        """
-        current = self._round if self._round is not None and self._round.pending else None
-        waited_s = waited_s + STOP_POLL_S if current is blocked_round else 0.0
-        if current is not None and self._machine.should_abandon(current, waited_s):
-            self._fail(current, QuorumAbandoned("stop requested while waiting for a peer to reach the step"))
-        if not self._machine.stop.is_agreed:
-            self._call_later(STOP_POLL_S, partial(self._watch_stop, current, waited_s))
-
-    def _apply_stop_request(self, quorum: Quorum) -> bool:
-        """Return whether the step that has just ended was the last. If so, record the stop."""
-        stop = self._machine.stop
-        is_last = stop.on_step_end(quorum, self._is_alone())
-        if is_last:
-            _log.info(
-                "Step %d was the last one: %s", self._committed_step(), stop.reason or "a stop was requested"
-            )
-            self._membership.update_status(stop_scope=StopScope.NONE)
-            self._membership.record_leave_reason(stop_reason(stop.scope), self._committed_step())
-            self._phases.expect_steps(False)
-        return is_last
-
-    def _is_alone(self) -> bool:
-        """Return whether this is the replica's only rank, and the lighthouse is unreachable."""
-        return self._membership.group_world_size == 1 and self._membership.is_lighthouse_unreachable
-
     def _in_forked_child(self) -> bool:
         """Return whether the caller is a fork of the process that created the Manager.
 
@@ -708,12 +714,14 @@ class StepDriver:
         self._membership.check_group()
 
     def _last_round(self, caller: str) -> Round:
+        """Return the latest round, which may have ended. Raises before the first step."""
         self._check_owner()
         if (current := self._machine.round) is None:
             raise UsageError(f"{caller} needs a quorum: call start_quorum first")
         return current
 
     def _current_round(self, caller: str) -> Round:
+        """Return the round in progress. Raises outside a step."""
         current = self._last_round(caller)
         if current.concluded or current.is_prestarted:
             raise UsageError(f"{caller} was called outside a step: call start_quorum first")

@@ -112,6 +112,7 @@ class Fence:
             return False
         survivors = sum((p.replica_id, p.incarnation) not in self._seen_notices for p in current.participants)
         has_too_few = survivors < min(min_size, len(current.participants))
+        # The lighthouse schedules the end of a standing quorum to admit a replica, or to let one stop.
         return has_too_few or self._scheduled_to_end == (current.quorum_id.epoch, current.formation)
 
     def prevent_reuse(self) -> None:

@@ -3,10 +3,15 @@
 If the script keeps state that it has not registered, the replicas diverge, usually within two steps or at the
 next epoch boundary. Checksums are compared at both points, on a schedule derived from the quorum.
 
-To *heal* is to load a peer's training state. ``StepDriver`` calls ``comparison`` before each step, and
-``observe`` after a step with a new quorum.
+``StepDriver`` calls ``comparison`` before each step, and ``observe`` after a step with a new quorum:
 
-The PyTorch adapter's ``verification.verifier`` examines each mismatch, and records it as harmful or harmless.
+1. A replica heals at step 10. On every member, ``observe`` schedules comparisons at steps 11 and 12.
+2. The next epoch begins at step 50. ``comparison`` notices that, and schedules steps 50 and 51.
+3. At step 52, the verification is complete, and its findings are forgotten.
+
+After a mismatch, the replica heals again, which restarts the schedule. The PyTorch adapter's
+``verification.verifier`` examines what differed. A second *harmful* mismatch sets ``has_failed``. After a
+*harmless* one, mismatches cause no further heal, except for one more examination in the next epoch.
 """
 
 from __future__ import annotations
@@ -20,6 +25,7 @@ from procguard.wire.messages import Quorum
 
 STEPS_TO_CHECK = 2
 """How many consecutive steps to check after a heal, and again after the next epoch boundary."""
+_NO_RECENT_HEAL = 0
 
 
 class Comparison(NamedTuple):
@@ -43,10 +49,11 @@ class HealCheck:
         self._scheduled_steps = range(0)
         self._heal_epoch: int | None = None
         """The epoch in which any replica last healed. None once that epoch has ended."""
-        self._healed_at = 0
+        self._healed_at = _NO_RECENT_HEAL
         self._has_harmful_mismatch = False
         self._has_harmless_mismatch = False
         self._has_rechecked = False
+        """Whether a harmless mismatch has had its one further examination."""
         self.has_failed = False
         """Whether a harmful mismatch has recurred after a second heal."""
 
@@ -55,22 +62,27 @@ class HealCheck:
         self._has_loaded_checkpoint = True
 
     def comparison(self, step: int) -> Comparison | None:
-        """Return the comparison to run after ``step`` committed steps, or None if none is scheduled."""
-        if self._has_loaded_checkpoint and step:
-            self._reset(step)
+        """Advance the schedule to ``step`` committed steps, and return the comparison that is due, if any."""
+        # At step 0, no training has happened that a checkpoint or a heal could have missed.
+        if self._has_loaded_checkpoint and step > 0:
+            self._reset(healed_at=step)
             return Comparison(heal_on_mismatch=True, healed_at=step)
         if self._get_epoch is not None and self._heal_epoch not in (None, self._get_epoch()):
-            self._heal_epoch = None
-            self._scheduled_steps = range(step, step + STEPS_TO_CHECK)
-            if not self._has_rechecked:
-                # A mismatch that seemed harmless is examined once more in the new epoch.
-                self._has_rechecked = self._has_harmless_mismatch
-                self._has_harmless_mismatch = False
+            self._on_next_epoch(step)
         if step in self._scheduled_steps:
-            return Comparison(not self._has_harmless_mismatch, self._healed_at)
-        if step >= self._scheduled_steps.stop and self._heal_epoch is None:
-            self._reset(0)
+            return Comparison(heal_on_mismatch=not self._has_harmless_mismatch, healed_at=self._healed_at)
+        is_complete = step >= self._scheduled_steps.stop and self._heal_epoch is None
+        if is_complete:
+            self._reset(healed_at=_NO_RECENT_HEAL)
         return None
+
+    def _on_next_epoch(self, step: int) -> None:
+        """Schedule the comparisons at the start of the first epoch after a heal."""
+        self._heal_epoch = None
+        self._scheduled_steps = range(step, step + STEPS_TO_CHECK)
+        if self._has_harmless_mismatch and not self._has_rechecked:
+            self._has_harmless_mismatch = False
+            self._has_rechecked = True
 
     def observe(self, quorum: Quorum, plan: RecoveryPlan, *, has_healed: bool) -> None:
         """Update the schedule for a new quorum. A replica that heals must finish healing before the call."""
@@ -78,7 +90,7 @@ class HealCheck:
         digests = [split_checksum(participant.data)[1] for participant in quorum.participants]
         # Some replica heals or has resumed at this step. All members see that, and so schedule the same
         # checks.
-        if plan.step and (
+        if plan.step > 0 and (
             plan.has_outdated_replicas or any(digest and digest.healed_at == plan.step for digest in digests)
         ):
             self._scheduled_steps = range(plan.step + 1, plan.step + 1 + STEPS_TO_CHECK)
@@ -89,7 +101,7 @@ class HealCheck:
         if has_healed and plan.divergence is not None and name in plan.divergence.healing:
             self._healed_at = plan.step
         elif has_healed:
-            self._reset(plan.step)
+            self._reset(healed_at=plan.step)
 
     def record_harmless_mismatch(self) -> None:
         """Record a mismatch that does not require healing again, such as a rounding error."""
@@ -101,8 +113,8 @@ class HealCheck:
         self._has_harmful_mismatch = True
         return self.has_failed
 
-    def _reset(self, step: int) -> None:
-        self._healed_at = step
+    def _reset(self, *, healed_at: int) -> None:
+        self._healed_at = healed_at
         self._has_harmful_mismatch = False
         self._has_harmless_mismatch = False
         self._has_rechecked = False

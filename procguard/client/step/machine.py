@@ -7,14 +7,16 @@ It does no I/O and reads no clock. Its caller reports events and carries out the
 ``plan`` and ``adopt`` run only after a quorum request, and ``record_load`` only after a heal. Methods run on
 the training thread, except in the sections marked for the background quorum and failure-handling threads.
 
-- A *round* is one attempt at a training step.
-- A *standing quorum* is a quorum that is reused across steps.
-- A replica that is *behind* must *heal*, that is, load the training state from an up-to-date peer.
-- A *trial* is a step that a replica runs alone and does not commit.
-- A *rehearsal* is the trial that a joining replica runs to warm up.
-- A replica in *quarantine* is suspected of being faulty, and runs only trials.
+A ``Round`` is one attempt at a step. Replicas A and B share a standing quorum, which has a nonzero sequence
+number in ``Quorum.formation``. On A:
 
-A quorum's ``formation`` is nonzero if it is standing.
+- Step 10: ``next_round`` copies the quorum from step 9, and sends nothing. ``vote`` commits.
+- Step 11: B crashes in the all-reduce. ``Round.fail`` records the error, and ``vote`` discards the step.
+- Step 11 again: after a failure, ``next_round`` calls for a request. ``adopt`` stores the quorum {A}.
+- Step 20: B is back. ``plan`` finds that it is *behind*, so B heals, and only A is in ``contributors``.
+- Step 100: the replicas are due to compare checksums of their states, so the round has a ``state_sum``.
+
+A *trial* is a round that a replica runs alone and does not commit, in quarantine or as a rehearsal.
 """
 
 from __future__ import annotations
@@ -115,6 +117,7 @@ class Round:
     may_read_state: bool = True
     """Whether the quorum thread can read the training state without racing with the training loop."""
     expects_healing: bool = False
+    """Whether some replica is likely to heal in this round, so that a ``snapshot`` is worth taking."""
     began_at: float = 0.0
     is_rehearsal: bool = False
     is_prestarted: bool = False
@@ -256,7 +259,12 @@ class StepMachine:
         """Prepare the next round. Unless its ``standing`` field is set, the caller must request a quorum.
 
         A quorum is reused only if the previous step committed. With several replicas, that step must also
-        have run an all-reduce, which shows that the peers are still training.
+        have run an all-reduce, which shows that the peers are still training. There are four results:
+
+        - ``can_reuse`` and ``standing``: the replica's only rank reuses the quorum, and sends nothing.
+        - ``can_reuse`` alone: this rank proposes the reuse to the replica's other ranks, in a request.
+        - ``compares_in``: the members compare their states first. ``Formation`` then sets ``can_reuse``.
+        - None of these: the lighthouse forms a new quorum.
 
         Args:
             is_valid: whether the previous quorum has neither expired nor been invalidated.
@@ -274,16 +282,15 @@ class StepMachine:
             current.allows_standing_quorum = last.has_reduced or len(last.quorum.participants) == 1
             # An older lighthouse grants a standing quorum although the weighted checksums differ.
             had_divergence = last.plan is not None and last.plan.divergence is not None
-            is_standing = current.allows_standing_quorum and last.quorum.formation > 0 and not had_divergence
-            is_reusable = is_standing and is_valid and terms == last.terms
+            was_standing = last.quorum.formation > 0
+            peers_may_reuse = was_standing and current.allows_standing_quorum and not had_divergence
+            this_rank_may_reuse = peers_may_reuse and is_valid and terms == last.terms
             if state_sum is None:
-                current.can_reuse = is_reusable
-            elif is_standing:
+                current.can_reuse = this_rank_may_reuse
+            elif peers_may_reuse:
                 # A rank compares even if it cannot reuse the quorum, because its peers may wait for it.
                 current.compares_in = last.quorum
-                current.can_reuse_if_equal = is_reusable
-            # Several ranks must agree on the reuse, so they still send a request, which their group server
-            # answers.
+                current.can_reuse_if_equal = this_rank_may_reuse
             if current.can_reuse and not self.is_grouped:
                 current.standing = True
                 current.number = last.number
@@ -324,8 +331,10 @@ class StepMachine:
         """Handle a quorum that failed before it was used. Return whether to request another in this round.
 
         A single-rank replica can simply retry, because it has not computed anything with that quorum. The
-        ranks of a multi-rank replica cannot retry independently, so they fail the step instead. A quorum
-        with a diverged member is also kept, because that member leaves, and no later quorum has its error.
+        ranks of a multi-rank replica cannot retry independently, so they fail the step instead.
+
+        A member whose state has diverged permanently reports that in its entry of the quorum, and then
+        leaves. Such a quorum is kept too, because the next one would no longer contain the report.
         """
         current.broken_quorums += 1
         retries = not (self.is_grouped or any(map(has_diverged, broken.participants)))
@@ -366,9 +375,13 @@ class StepMachine:
         self._last_adopted = _Adopted(quorum, plan)
         current.plan = plan
         current.behind = plan.is_behind
-        if current.state_sum is not None and plan.divergence is None:
+        # Say that a bit flips on this replica. The next comparison outvotes it, and its requests repeat that
+        # fact, so that no peer heals from it. A comparison without a difference clears it. In between, only a
+        # one-step quorum updates it, because a standing quorum's plan may predate the last comparison.
+        were_states_equal = current.state_sum is not None and plan.divergence is None
+        if were_states_equal:
             self.is_outvoted = False
-        elif plan.divergence or not quorum.formation:  # a standing quorum's plan may be outdated
+        elif plan.divergence or not quorum.formation:
             self.is_outvoted = plan.replica_rank in plan.outvoted
         # Ordering matters: this thread writes ``quorum`` and then reads ``error``, while other threads write
         # ``error`` and then read ``quorum``. At least one of them sees both and aborts the quorum.
@@ -451,7 +464,8 @@ class StepMachine:
             options = self.options
             assert plan is not None
             ranks = plan.contributors
-            # With a synchronous quorum, replicas heal before the step and can contribute to it.
+            # With a synchronous quorum, replicas heal before the step and can contribute to it, except for
+            # those that are ``waiting`` to heal in a later step.
             if current.terms.allow_heal and not options.use_async_quorum:
                 ranks = tuple(sorted({*range(plan.replica_world_size)} - {*plan.waiting}))
             # A replica that abstains requests a quorum for one step, so a standing quorum has none.
@@ -524,8 +538,9 @@ class StepMachine:
         A collective can block for a long time on a peer that is saving, evaluating or hung. Failing the round
         unblocks this replica, which can then stop while it waits for the next quorum.
         """
-        awaits_peer = not any(work.done() for work in tuple(current.pending))
-        return awaits_peer and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)
+        # The round has pending collectives. If even one has completed, the step is merely slow.
+        have_peers_arrived = any(work.done() for work in tuple(current.pending))
+        return not have_peers_arrived and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)
 
 
 def is_same_standing_quorum(first: Quorum, second: Quorum) -> bool:

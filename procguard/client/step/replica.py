@@ -2,9 +2,17 @@
 
 The base class ``StepDriver`` starts and ends steps. ``Manager`` adds the connection to the lighthouse.
 
-A ``Round`` (see ``machine``) is one attempt at a step. A *trial* is a round that runs alone and never
-commits, in quarantine or as a joining replica's warm-up (*rehearsal*). The round after a rehearsal is
-*prestarted*: it begins before the loop calls ``start_quorum``.
+Suppose that a step's quorum has the *members* A, B and C, and that C heals in it. Only the gradients of A and
+B count. They are the *participants* (torchft's word), which ``StepMachine`` calls *contributors*. All three
+call ``allreduce``: C sends zeros, and each divides the sum by 2.
+
+Most other methods forward to an object of ``StepDriver``: ``_state`` has the state dicts and counters,
+``_abort`` the peers' failures, ``_recorder`` the step's report to the lighthouse, and ``_formation`` the
+features that all members support. ``_machine.round``, or ``_round``, is the latest attempt at a step. Three
+accessors return it with a guarantee: ``_last_round`` that it exists, ``_current_round`` that it is in
+progress, and ``_formed_round`` that it has its quorum.
+
+The round after a rehearsal is *prestarted*: it has begun, but the loop has yet to call ``start_quorum``.
 """
 
 from __future__ import annotations
@@ -83,9 +91,11 @@ class Replica(StepDriver):
                 if op == "avg" and self.batch_number() is not None:
                     raise ProcGuardError("this replica could not heal, so the average would lack its share")
                 fill_zeros(views)
-            count = (
-                self._apply_nonfinite_policy(views) if op == "avg" and self.on_nonfinite != "ignore" else None
-            )
+            count = None  # if set, the all-reduce also counts the replicas with finite gradients in it
+            if op == "avg" and self.on_nonfinite != "ignore":
+                count = self._apply_nonfinite_policy(views)
+            # A quarantined replica has no peers to reduce with. Unlike a rehearsal, it needs the check above,
+            # because its step tests whether it is still faulty.
             if current.is_trial:
                 return CompletedWork(buffers, self._pg.foreign_future)
             extra: dict[str, Any] = {} if on_lost is None else {"in_place": True}
@@ -124,6 +134,33 @@ class Replica(StepDriver):
         current.has_reduced = current.has_reduced or bool(views)
         return managed
 
+    def _apply_nonfinite_policy(self, buffers: Sequence[Any]) -> Any:
+        """Check the buffers for NaN and infinity, and apply the ``on_nonfinite`` policy.
+
+        For "exclude", returns a one-element buffer whose all-reduced sum is the divisor for the average.
+        """
+        checked = floating_point_views(buffers)
+        is_included = all(map(is_finite, checked))
+        excludes = self.on_nonfinite == "exclude"
+        if not is_included:
+            action = "they are excluded" if excludes else "on_nonfinite='exclude' would exclude them"
+            step = self.current_step()
+            _log.warning("Replica %s has non-finite values in step %d; %s", self._replica_id, step, action)
+        if not excludes or not checked:
+            return None
+        if not is_included:
+            self.report_nonfinite()
+            fill_zeros(buffers)
+        return counter_like(checked[0], int(is_included and self.is_participating()))
+
+    def _divide_by_count(self, current: Round, buffers: Sequence[Any], count: Any) -> None:
+        if included := int(count[0]):
+            _divide(buffers, included)
+        else:
+            self._fail(
+                current, FloatingPointError("non-finite values on all replicas"), from_training_loop=True
+            )
+
     def reduce_between_steps(self, buffer: Any, op: str, timeout: timedelta | None = None) -> bool:
         """All-reduce ``buffer`` in place without starting a step.
 
@@ -134,15 +171,13 @@ class Replica(StepDriver):
         """
         current = self._round
         limit = timeout or self._options.timeout
-        if (
-            current is None
-            or self._closed
-            or current.is_prestarted
-            or current.is_trial
-            or current.error is not None
-        ):
+        if current is None or self._closed:
             return False
-        if current.formed.exception() is not None or current.quorum is None:
+        trains_with_peers = not (current.is_prestarted or current.is_trial)
+        if not trains_with_peers or current.error is not None:
+            return False
+        request_error = current.formed.exception()  # waits for the quorum
+        if request_error is not None or current.quorum is None:
             return False
         # A replica that failed to commit the last step cannot take part in the all-reduce. Abort the quorum
         # so that the peers do not wait for this replica.
@@ -194,34 +229,7 @@ class Replica(StepDriver):
         """
         quorum = self._last_round("sit_out").quorum
         if quorum is not None and len(quorum.participants) > 1:
-            self._rehearsal_quorum = quorum
-
-    def _apply_nonfinite_policy(self, buffers: Sequence[Any]) -> Any:
-        """Check the buffers for NaN and infinity, and apply the ``on_nonfinite`` policy.
-
-        For "exclude", returns a one-element buffer whose all-reduced sum is the divisor for the average.
-        """
-        checked = floating_point_views(buffers)
-        is_included = all(map(is_finite, checked))
-        excludes = self.on_nonfinite == "exclude"
-        if not is_included:
-            action = "they are excluded" if excludes else "on_nonfinite='exclude' would exclude them"
-            step = self.current_step()
-            _log.warning("Replica %s has non-finite values in step %d; %s", self._replica_id, step, action)
-        if not excludes or not checked:
-            return None
-        if not is_included:
-            self.report_nonfinite()
-            fill_zeros(buffers)
-        return counter_like(checked[0], int(is_included and self.is_participating()))
-
-    def _divide_by_count(self, current: Round, buffers: Sequence[Any], count: Any) -> None:
-        if included := int(count[0]):
-            _divide(buffers, included)
-        else:
-            self._fail(
-                current, FloatingPointError("non-finite values on all replicas"), from_training_loop=True
-            )
+            self._rehearse_next_step(quorum)
 
     @cached_property
     def on_nonfinite(self) -> OnNonfinite:
@@ -485,9 +493,9 @@ class Replica(StepDriver):
         self._state.cache_peer_state(None)
         self._state_replaced()
         if self._catch_up_quorum is not None and peers_of(self._catch_up_quorum):
-            # The loaded state has replaced the one that ``catch_up`` fetched, so this replica must heal
-            # again. First run a local warm-up step, so that its startup costs do not stall the peers.
-            self._rehearsal_quorum = self._catch_up_quorum
+            # This replica has fetched a running job's state at startup (``catch_up``), and the script has now
+            # loaded a checkpoint over it. It must heal again, but warms up first to avoid stalling the peers.
+            self._rehearse_next_step(self._catch_up_quorum)
 
     def require_alike(self, description: str) -> Callable[[], None]:
         """Require ``description`` to be identical on all replicas.

@@ -118,6 +118,8 @@ class TrainState:
         Its keys cannot change, because ``torch.distributed.checkpoint`` rejects a key that a stored
         checkpoint lacks. A shuffle seed therefore takes the place of ``committed_in``, as its bitwise
         complement. Only ``load_progress`` knows this, and restores the quorum ID as 0 (unknown).
+
+        The one optional key is ``share_offset``, which appears only while it is nonzero.
         """
         saved = {key: value for key, value in self.save_progress().items() if not key.startswith("loop_")}
         saved.pop("order_states", None)

@@ -12,7 +12,7 @@ from typing import Literal
 import numpy as np
 import pytest
 
-from procguard.client.step.driver import STOP_POLL_S
+from procguard.client.step.stop import STOP_POLL_S
 from procguard.errors import QuorumAbandoned, UsageError
 from procguard.wire.messages import STOP_DEADLINE_S, Participant, Quorum, StopScope
 from tests.client.fakes import Clock, FakeMembership, incarnation_id, notice
