@@ -155,7 +155,10 @@ class CheckpointSource:
             self._changed.notify_all()
 
     def wait_for_transfers(self, count: int, timeout_s: float) -> bool:
-        """Wait until ``count`` transfers finish or ``withdraw`` is called. Return False on a timeout."""
+        """Wait until ``count`` transfers finish or no state is served. Return False on a timeout.
+
+        ``abort`` ends the wait immediately. ``withdraw`` does not wake a waiting thread.
+        """
         with self._changed:
             return self._changed.wait_for(
                 lambda: self._finished_transfers >= count or self._published is None, timeout_s

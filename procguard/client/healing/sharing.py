@@ -4,8 +4,8 @@ If several ranks need the same array, one of them downloads it and serves it to 
 by content rather than by name, because optimizer state and buffers with the same name may differ between
 ranks, even in an unsharded model.
 
-The manifests' fast checksums only select the candidates, so that shards are not hashed. Ordinary arrays, such
-as block masks, have equal fast checksums, so the SHA-256 digests that the source's ranks compute decide.
+The manifests' fast checksums only select the candidates, so that shards are not hashed. They can collide for
+ordinary arrays, such as block masks, so the SHA-256 digests that the source's ranks compute decide.
 
 In ``HTTPTransport.recv_missing``, each rank calls ``assign_downloads`` twice: with the plain manifests to
 find the candidates, and with the ``confirmed`` ones. All ranks get the same result.

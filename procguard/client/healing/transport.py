@@ -23,6 +23,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cache, partial
 from typing import Any, Protocol
@@ -195,91 +196,34 @@ class HTTPTransport:
     ) -> Any:
         """Like ``recv_checkpoint``, but download only what neither this rank nor its neighbors provide.
 
-        If several ranks need the same array, one of them fetches it from the source and serves it to the
-        others. This is a collective call: all of the ranks must make it, and they fail together.
-
-        1. Find the arrays that this rank already holds (see ``reuse``).
-        2. Exchange the lists of the missing arrays (*manifests*) with the neighbors.
-        3. For the arrays that several ranks seem to need, get the source's digests and exchange those too.
-           From them, all ranks derive the same assignment of downloads (see ``sharing``).
-        4. Download this rank's part, serve it to the neighbors, and fetch theirs.
+        The *neighbors* are the ranks of this replica on this node. If several need the same array, one of
+        them fetches it from the source and serves it to the others. This is a collective call: all of the
+        ranks must make it, and they fail together.
 
         Args:
             neighbors: the ``metadata()`` URLs of all participating ranks, including this one.
             own: this rank's index in ``neighbors``.
             read_own: returns this rank's current state. Arrays that the source has too are copied from it.
         """
-
-        def fetch_of(url: str) -> CheckpointFetch:
-            return CheckpointFetch(src_rank, url, step, _seconds(timeout), self.on_progress)
-
-        def request(query: str) -> Any:
-            fetch = fetch_of(f"{metadata}?{query}")
-            try:
-                return self._run(fetch)
-            except CheckpointError:
-                if fetch.status not in UNKNOWN_QUERY_STATUSES:
-                    raise
-                return None
-            finally:
-                self.on_progress()
-
-        def download(omitted: Collection[int]) -> Any:
-            url = f"{metadata}?{format_omit_query({*omitted})}" if omitted else metadata
-            return self.recv_checkpoint(src_rank, url, step, timeout)
-
-        def get(url: str) -> Any:
-            return self._run(fetch_of(url))
-
-        def offer(
-            manifest: Manifest, digests: dict[int, bytes] | None = None, part: dict[str, Any] | None = None
-        ) -> None:
-            encoded = None if part is None else encode(part)
-            get_digests = None if digests is None else lambda buffers: digests
-            self._publish(Publication(step, encoded, _seconds(timeout), lambda: manifest, get_digests))
-
+        download = _SharedDownload(self, src_rank, metadata, step, timeout, neighbors, own)
         try:
             own_state = read_own()
             time_limit_s = _seconds(timeout) * COMPARISON_FRACTION
             deadline = time.monotonic() + time_limit_s
-            held = find_held(own_state, request, time_limit_s)
+            held = find_held(own_state, download.query_source, time_limit_s)
             del own_state  # it may hold copies, whose memory the download needs
             if held:
                 _log.info("Reusing %.1f MB of state", sum(buffer.nbytes for buffer in held.values()) / 1e6)
             if len(neighbors) == 1:
-                return _completed(download(held), held)
-            whole = validate_manifest(get(f"{metadata}?{MANIFEST_QUERY}"))
-            # An array with an empty name is never shared, and keeps its place, so the indices stay valid.
-            manifest = [("" if index in held else name, size) for index, (name, size) in enumerate(whole)]
-            offer(manifest)
-            candidates = [validate_manifest(get(f"{neighbor}?{MANIFEST_QUERY}")) for neighbor in neighbors]
-            digests = request_digests(
-                manifest, assign_downloads(candidates), request, deadline - time.monotonic()
-            )
-            offer(manifest, digests)
-            manifests = [
-                confirmed(candidate, get(f"{neighbor}?{format_query(DIGESTS_QUERY, ())}"))
-                for neighbor, candidate in zip(neighbors, candidates, strict=True)
-            ]
-            # Maps the name of each shared array to the index of the rank that downloads it.
-            fetcher = assign_downloads(manifests)
-            names = [name for name, _ in manifests[own]]
-            omitted = {index for index, name in enumerate(names) if fetcher.get(name, own) != own}
-            state = download({*omitted, *held})
-            arrays = zip(names, encode(state).buffers(), strict=False)
-            offer(manifest, digests, {name: array for name, (array, _) in arrays if fetcher.get(name) == own})
-            shared: dict[str, Any] = {}
-            # Each rank begins with another neighbor, which spreads the load.
-            for other in (*neighbors[own + 1 :], *neighbors[:own]):
-                shared |= get(other)
-            self.await_transfers(len(neighbors) - 1, timeout)
-            if not all(names[index] in shared for index in omitted):
-                raise CheckpointError("another rank of this replica did not pass on its part of the state")
+                return _completed(download.from_source(omitted=held), held)
+            candidates = download.exchange_manifests(held)
+            manifests = download.exchange_digests(candidates, deadline)
+            state, from_neighbors = download.exchange_arrays(manifests, held)
         except BaseException:
             self._source.abort()  # so that the other ranks do not wait for this rank's arrays
             raise
         self.disallow_checkpoint()
-        return _completed(state, held | {index: shared[names[index]] for index in omitted})
+        return _completed(state, held | from_neighbors)
 
     recv_shared = recv_missing  # its name in release f66c57f3
 
@@ -325,6 +269,102 @@ class HTTPTransport:
         for fetch in self._fetches:
             fetch.close_inherited()
         self._fetches = set()
+
+
+@dataclass(repr=False)  # the URLs contain tokens
+class _SharedDownload:
+    """One rank's part in ``HTTPTransport.recv_missing``. Arrays are identified by their index in the state.
+
+    Two DDP ranks both lack the arrays X and Y. They exchange *manifests*, which name each missing array by a
+    fast checksum, and see that X and Y seem to be common. They exchange SHA-256 digests to be sure. Then one
+    downloads X and the other Y, and they exchange the arrays.
+
+    In each exchange, a rank publishes its side with ``_offer``, and requests its neighbors'. No barrier is
+    needed, because a server holds a request until it has that kind of data.
+    """
+
+    transport: HTTPTransport
+    src_rank: int
+    source_url: str
+    step: int
+    timeout: timedelta
+    neighbors: Sequence[str]
+    own: int
+    _missing: Manifest = field(default_factory=list)
+    _digests: dict[int, bytes] | None = None
+
+    def exchange_manifests(self, held: Collection[int]) -> list[Manifest]:
+        """Return the arrays that each rank lacks. This one already has those in ``held``."""
+        everything = validate_manifest(self._get(f"{self.source_url}?{MANIFEST_QUERY}"))
+        # An array with an empty name is never shared, and keeps its place, so the indices stay valid.
+        self._missing = [
+            ("" if index in held else name, size) for index, (name, size) in enumerate(everything)
+        ]
+        self._offer()
+        return [validate_manifest(self._get(f"{neighbor}?{MANIFEST_QUERY}")) for neighbor in self.neighbors]
+
+    def exchange_digests(self, candidates: list[Manifest], deadline: float) -> list[Manifest]:
+        """Return the ranks' manifests with the source's digests, so that equal names prove equal arrays."""
+        self._digests = request_digests(
+            self._missing, assign_downloads(candidates), self.query_source, deadline - time.monotonic()
+        )
+        self._offer()
+        return [
+            confirmed(candidate, self._get(f"{neighbor}?{format_query(DIGESTS_QUERY, ())}"))
+            for neighbor, candidate in zip(self.neighbors, candidates, strict=True)
+        ]
+
+    def exchange_arrays(self, manifests: list[Manifest], held: Collection[int]) -> tuple[Any, dict[int, Any]]:
+        """Download and pass on this rank's part. Return that incomplete state, and the neighbors' arrays."""
+        own = self.own
+        downloader_of = assign_downloads(manifests)
+        names = [name for name, _ in manifests[own]]
+        delegated = {index for index, name in enumerate(names) if downloader_of.get(name, own) != own}
+        state = self.from_source(omitted={*delegated, *held})
+        arrays = zip(names, encode(state).buffers(), strict=False)
+        self._offer({name: array for name, (array, _) in arrays if downloader_of.get(name) == own})
+        received: dict[str, Any] = {}
+        # Each rank begins with another neighbor, which spreads the load.
+        for neighbor in (*self.neighbors[own + 1 :], *self.neighbors[:own]):
+            received |= self._get(neighbor)
+        self.transport.await_transfers(len(self.neighbors) - 1, self.timeout)
+        if not all(names[index] in received for index in delegated):
+            raise CheckpointError("another rank of this replica did not pass on its part of the state")
+        return state, {index: received[names[index]] for index in delegated}
+
+    def from_source(self, omitted: Collection[int]) -> Any:
+        url = f"{self.source_url}?{format_omit_query({*omitted})}" if omitted else self.source_url
+        return self.transport.recv_checkpoint(self.src_rank, url, self.step, self.timeout)
+
+    def query_source(self, query: str) -> Any:
+        """Return the source's answer, or None if it runs a release that does not know the query."""
+        fetch = self._fetch_of(f"{self.source_url}?{query}")
+        try:
+            return self.transport._run(fetch)
+        except CheckpointError:
+            if fetch.status not in UNKNOWN_QUERY_STATUSES:
+                raise
+            return None
+        finally:
+            self.transport.on_progress()
+
+    def _offer(self, arrays: dict[str, Any] | None = None) -> None:
+        """Serve everything that this rank has so far, because a neighbor may be one exchange behind."""
+        missing = self._missing
+        digests = self._digests
+        encoded = None if arrays is None else encode(arrays)
+        get_digests = None if digests is None else lambda buffers: digests
+        self.transport._publish(
+            Publication(self.step, encoded, _seconds(self.timeout), lambda: missing, get_digests)
+        )
+
+    def _get(self, url: str) -> Any:
+        return self.transport._run(self._fetch_of(url))
+
+    def _fetch_of(self, url: str) -> CheckpointFetch:
+        return CheckpointFetch(
+            self.src_rank, url, self.step, _seconds(self.timeout), self.transport.on_progress
+        )
 
 
 def healing_address(default: str) -> str:
