@@ -4,8 +4,14 @@ The *job key* admits a job's processes to its lighthouse (the coordination serve
 checkpoint directory. So is the *lease*, a series of records that name the launcher that hosts the lighthouse.
 Each record holds the key's public part, which shows whether the stored key is that job's.
 
-A launcher that takes over the lighthouse keeps the key, so a job without one stays *open* to any client. A
-*guest* key may only read the status.
+Launchers A and B start a job at the same time:
+
+1. Each calls ``public_for``, which only proposes a new key, and tries to write the first record. A wins.
+2. Each calls ``follow`` with A's record. A recognizes its proposal, and adopts it. B cannot find that key
+   yet, and uses a *guest* key, which may only read the status.
+3. A calls ``store``. B's next ``follow`` reads the key from the directory.
+
+A launcher that takes over the lighthouse keeps the key, so a job without one stays *open* to any client.
 """
 
 from __future__ import annotations
@@ -20,7 +26,10 @@ from procguard.transport.zmq.keys import MemberKeys, has_curve
 from procguard.wire.lease_record import JOB_KEY_FILE, LeaseRecord
 
 STORE_EVERY = 10
-"""The renewals after which the holder restores a deleted key, and follows the directory's permissions."""
+"""The holder stores the key again after this many renewals of the lease.
+
+That restores a deleted file and, after a ``chmod`` of the directory, lets its current writers read the key.
+"""
 
 
 def single_node_key() -> MemberKeys | None:
@@ -34,7 +43,7 @@ class LeaseKey:
 
     Attributes:
         keys: the credentials for the lighthouse, or None if it is open. A guest's until the key is readable.
-        is_final: whether ``keys`` can no longer change, because this launcher has chosen its job.
+        is_final: whether ``keys`` can no longer change. The launcher sets it once it has chosen its job.
     """
 
     def __init__(self, keys: MemberKeys | None, *, is_final: bool) -> None:
@@ -88,10 +97,13 @@ class LeaseKey:
             try:
                 keys = read_job_key(directory)
             except PermissionError:
-                last = self._last
-                # Only two different records with this key, and no outcome, prove that the job is still
-                # running.
-                if last is None or last.key != record.key or last.number == record.number or record.outcome:
+                if not self._is_job_running(record):
                     return None  # the job may have ended, in which case this launcher starts its own
                 raise OSError(errno.EACCES, f"{JOB_KEY_FILE} is not readable. {PERMISSION_HINT}") from None
         return keys if keys is not None and keys.public == record.key else None
+
+    def _is_job_running(self, record: LeaseRecord) -> bool:
+        """Return whether the job has renewed its lease since the last ``follow``, and has not ended."""
+        last = self._last
+        was_renewed = last is not None and last.key == record.key and last.number != record.number
+        return was_renewed and not record.outcome

@@ -129,6 +129,7 @@ class GroupClient:
     Args:
         name: the replica's name, for error messages.
         lookup: takes a timeout in seconds, and returns the server's address, or None if it is not known yet.
+            After an eviction, it also rejoins the job.
         member: needed to rejoin the job after an eviction.
     """
 
@@ -153,7 +154,7 @@ class GroupClient:
         self._step = 0
         self._name = name
         self._group_rank = group_rank
-        self._lookup = lookup
+        self._rejoin_and_look_up = lookup
         self._connect = connect
         self._clock = clock
         self._pause = pause
@@ -197,18 +198,21 @@ class GroupClient:
             self._waiting = None
             self._step = participant.step
             self._member.set_request_count(participant.round)
-            reusable = self._last_quorum if can_reuse else None
-            reusable_id = (
-                StandingId(reusable.quorum.quorum_id, reusable.quorum.formation) if reusable else None
+            # To propose a reuse, the rank sends the last quorum's ID and sequence number. If all ranks do,
+            # the server replies with ``GroupReusesQuorum``, and each returns its own copy.
+            proposed = self._last_quorum if can_reuse else None
+            proposed_id = (
+                StandingId(proposed.quorum.quorum_id, proposed.quorum.formation) if proposed else None
             )
 
             def request() -> RankRequest:
                 ttl_s = max(0.0, timeout_s - stopwatch.elapsed_s())
                 current = participant._replace(incarnation=self._member.incarnation)
                 # After a rejoin, the last quorum lists an incarnation that has ended, and cannot be reused.
-                cached = reusable_id if current.incarnation == participant.incarnation else None
+                has_rejoined = current.incarnation != participant.incarnation
+                proposal = None if has_rejoined else proposed_id
                 return RankRequest(
-                    self._group_rank, ttl_s, epoch, current, self._last_decision, cached, self._reused_round
+                    self._group_rank, ttl_s, epoch, current, self._last_decision, proposal, self._reused_round
                 )
 
             def remaining_s() -> float:
@@ -231,7 +235,7 @@ class GroupClient:
                     return None
                 if isinstance(message, GroupReusesQuorum):
                     self._reused_round = message.round
-                    return reusable
+                    return proposed
                 return message if message.epoch >= epoch else None
 
             formed = self._run_request(request, match_reply, remaining_s)
@@ -240,7 +244,7 @@ class GroupClient:
             raise QuorumTimeout(f"no quorum within {timeout_s + waited_s:g} s: {self._describe_wait()}")
         if self._eviction is not None:
             current = self._member.incarnation
-            is_member = any(participant.incarnation == current for participant in formed.quorum.participants)
+            is_member = any(member.incarnation == current for member in formed.quorum.participants)
             if is_member and current > self._eviction.incarnation:
                 self._eviction = None
         return formed
@@ -255,6 +259,16 @@ class GroupClient:
     ) -> bool:
         """Vote on whether to commit a step, and return the decision of all ranks.
 
+        The decision normally arrives immediately. Otherwise, these limits apply::
+
+            Situation                          Limit                         Result
+            another rank has left              DECISION_GRACE_S              ReplicaGroupLost
+            this rank's step raised an error   BLOCKED_REPORT_S + 1 step     request an eviction, keep waiting
+              and another replica is ahead     BLOCKED_RESTART_S + 3 steps   ReplicaGroupLost
+            evicted, and a replica is ahead    REJOIN_WAIT_S                 ReplicaGroupLost
+            another replica is ahead           timeout_s                     VotesMissing
+            no replica is ahead                extended_timeout_s, if more   VotesMissing
+
         Raises:
             ReplicaGroupLost: another rank has exited.
             VotesMissing: there was no decision in time.
@@ -262,16 +276,16 @@ class GroupClient:
         stopwatch = _Stopwatch(self._clock)
         extended_timeout_s, error, step_s = limits or VoteWait()
         blocked = f"failed with {error}, and the other ranks of the replica did not end the step"
-        is_blocked = False
+        has_requested_eviction = False
 
-        def request() -> Vote:
-            nonlocal is_blocked
+        def report_blockage_and_build_vote() -> Vote:
+            nonlocal has_requested_eviction
             if error and stopwatch.elapsed_s() > BLOCKED_REPORT_S + step_s:
-                if not is_blocked:
+                if not has_requested_eviction:
                     _log.warning(
                         "Rank %d %s; they may be waiting for it in a collective", self._group_rank, blocked
                     )
-                is_blocked = True
+                has_requested_eviction = True
                 self._member.request_eviction(incarnation, blocked)
             return Vote(self._group_rank, self._member.incarnation, round, commits, self._reused_round)
 
@@ -284,18 +298,15 @@ class GroupClient:
             self._check_rejoin(stopwatch)
             if not self._is_peer_ahead():
                 return max(timeout_s, extended_timeout_s) - stopwatch.elapsed_s()
-            if (
-                is_blocked
-                and step_s
-                and stopwatch.elapsed_s() > BLOCKED_RESTART_S + BLOCKED_RESTART_STEPS * step_s
-            ):
+            restart_after_s = BLOCKED_RESTART_S + BLOCKED_RESTART_STEPS * step_s
+            if has_requested_eviction and step_s and stopwatch.elapsed_s() > restart_after_s:
                 raise ReplicaGroupLost(
                     f"rank {self._group_rank} of replica {self._name} {blocked}; restart all of its ranks"
                 )
             return timeout_s - stopwatch.elapsed_s()
 
         with self._lock:
-            decision = self._run_request(request, match_reply, remaining_s)
+            decision = self._run_request(report_blockage_and_build_vote, match_reply, remaining_s)
             if decision is None:
                 raise VotesMissing(
                     f"the ranks of replica {self._name} did not all vote on a step within "
@@ -389,7 +400,7 @@ class GroupClient:
                     return answer
 
     def _lookup_and_connect(self, timeout_s: float, *, reconnect: bool = True) -> None:
-        address = self._lookup(timeout_s)
+        address = self._rejoin_and_look_up(timeout_s)
         if address is None or (address == self._address and not reconnect):
             return
         if self._transport is not None:

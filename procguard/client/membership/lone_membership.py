@@ -42,11 +42,14 @@ def is_alone(settings: TrainerSettings, lighthouse_addr: str | None, min_replica
 
 
 def has_rendezvous_lighthouse(settings: TrainerSettings) -> bool:
-    """Return whether the lighthouse is set only because the nodes of one unnamed world meet there."""
-    # ``procguard-run`` repeats the job ID in this environment variable if it has derived it from the
-    # rendezvous.
-    is_own_job = settings.job_id == Variable(RUN_JOB_ID, str).read(os.environ)
-    return settings.job_id is not None and is_own_job and not settings.group
+    """Return whether the lighthouse is set only because the job's nodes use it for their rendezvous.
+
+    ``procguard-run --nnodes 2`` sets ``PROCGUARD_LIGHTHOUSE`` even without ``--replicas``. It then writes the
+    rendezvous ID to both ``PROCGUARD_JOB_ID`` and ``RUN_JOB_ID``. A user who wants replicas at that
+    lighthouse sets another job ID, or names the replica (``settings.group``).
+    """
+    is_rendezvous_id = settings.job_id == Variable(RUN_JOB_ID, str).read(os.environ)
+    return settings.job_id is not None and is_rendezvous_id and not settings.group
 
 
 class RankGroup(Protocol):
@@ -62,6 +65,7 @@ class LoneMembership:
 
     incarnation = Incarnation(0, 1)
     can_reuse_quorum = False
+    """Callers take this to mean that failure notifications arrive. ``quorum`` grants reuse without them."""
     can_prefetch_state = False
     is_lighthouse_unreachable = False
 
@@ -89,14 +93,21 @@ class LoneMembership:
         # suffice.
         member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)
         quorum = Quorum(
-            QuorumId(0, self._quorum_number), self._job_id, (member,), directive=self._review(request)
+            QuorumId(0, self._quorum_number), self._job_id, (member,), directive=self._find_bad_batch(request)
         )
+        # Several ranks call this method in every step anyway, and learn of an agreed stop from its result.
         is_reusable = self.group_world_size == 1 and not (stops or request.commit_failures)
         # A nonzero ``formation`` lets the Manager reuse the quorum in later steps.
         return quorum._replace(formation=request.round) if is_reusable else quorum
 
-    def _review(self, request: Participant) -> Directive | None:
-        """Report a batch that keeps failing. All ranks reach the same conclusion, as with a lighthouse."""
+    def _find_bad_batch(self, request: Participant) -> Directive | None:
+        """Report a batch that keeps failing. All ranks reach the same conclusion, as with a lighthouse.
+
+        After 3 failed steps of any cause, the batch is suspected, and ``skip_bad_batches`` skips it. Without
+        that option, the retries continue. After 5 errors in a row from the script itself, the batch is
+        certain to be bad, and the data loader raises. With peers, that count would only be a suspicion, but
+        here repetition is the only evidence.
+        """
         report = request.report
         had_error = self._a_rank_had_error
         self._a_rank_had_error = False

@@ -125,7 +125,7 @@ class Requests:
 
         Earlier notifications are irrelevant to this process.
         """
-        self._has_ended = False
+        self._has_incarnation_ended = False
         self._ended_in_epoch = 0
         self._topic = b""
         self._participant: Participant | None = None
@@ -146,7 +146,7 @@ class Requests:
 
     @property
     def has_incarnation_ended(self) -> bool:
-        return self._has_ended
+        return self._has_incarnation_ended
 
     @property
     def is_silent(self) -> bool:
@@ -197,14 +197,14 @@ class Requests:
                 both cases, the peers do not wait for this replica.
         """
         assert self._participant is not None
-        if self._has_ended:
+        if self._has_incarnation_ended:
             self.clear_pending()
             return ()
         if self.is_silent:
             self._effects.append(Reconnect())  # drop queued requests that would precede the withdrawal
         self.pending = RequestKind.WITHDRAWAL
         self._participant = self._participant._replace(stops=stop_scope)
-        self._expires_at = now
+        self._expires_at = now  # a withdrawal is the same quorum request with a TTL of 0
         return self._start(now)
 
     def lookup(self, now: float) -> tuple[Effect, ...]:
@@ -226,7 +226,7 @@ class Requests:
 
         A replica that was already evicted sends the message only if it has a ``reason`` to report.
         """
-        if self.welcome is None or (self._has_ended and not reason):
+        if self.welcome is None or (self._has_incarnation_ended and not reason):
             self.clear_pending()
             return ()
         self.pending = RequestKind.LEAVE
@@ -248,8 +248,8 @@ class Requests:
         if welcome is not None and welcome.incarnation == incarnation:
             if welcome.epoch > epoch:
                 self._effects.append(NewIncarnation(welcome))
-            elif not self._has_ended:
-                self._has_ended = True
+            elif not self._has_incarnation_ended:
+                self._has_incarnation_ended = True
                 self._ended_in_epoch = epoch
         return self._flush()
 
@@ -267,7 +267,11 @@ class Requests:
         elif isinstance(message, Rejoin):
             self._on_rejoin(message, now)
         # ``HelloWanted`` means that the lighthouse does not know this process. Do not rejoin only to leave.
-        elif isinstance(message, HelloWanted) and self._has_ended and self.pending is RequestKind.LEAVE:
+        elif (
+            isinstance(message, HelloWanted)
+            and self._has_incarnation_ended
+            and self.pending is RequestKind.LEAVE
+        ):
             self.clear_pending()
         elif isinstance(message, HelloWanted):
             self._send_hello()
@@ -304,7 +308,7 @@ class Requests:
         self._reconnect_at = now + SILENCE_TIMEOUT_S
 
     def _request(self, now: float) -> None:
-        rejoins = self._has_ended and self.pending is not RequestKind.LEAVE
+        rejoins = self._has_incarnation_ended and self.pending is not RequestKind.LEAVE
         if self.welcome is None or rejoins or self.pending is RequestKind.JOIN:
             self._send_hello()
         elif self.pending in _QUORUM_KINDS:
@@ -328,35 +332,47 @@ class Requests:
         """
         hello = self.hello._replace(epoch=self.epoch, topic=self._topic)
         self._topic = b""
-        if self.welcome is not None and (force_resume or not self._has_ended):
+        if self.welcome is not None and (force_resume or not self._has_incarnation_ended):
             claim = self._last_quorum.claim if self._last_quorum else None
             hello = hello._replace(claim=Claim(self.welcome.incarnation, claim))
         self._effects.append(ToLighthouse(hello))
 
     def _on_welcome(self, welcome: Welcome, now: float) -> None:
+        """Accept a registration, unless it answers a ``Hello`` that was delayed.
+
+        Suppose that the lighthouse evicts incarnation 1 in epoch 5, and a ``Welcome`` for it arrives later:
+
+        - From epoch 5, it predates the eviction, and is ignored.
+        - From epoch 6, it comes from a restarted lighthouse that knows of no eviction. That *revives*
+          incarnation 1. But if this trainer has meanwhile rejoined as incarnation 2, the new lighthouse has
+          registered the wrong one, and must be corrected.
+        """
         known = self.welcome
         if welcome.epoch < self.epoch:
             return
         if known is not None and welcome.incarnation < known.incarnation:
-            if welcome.epoch > max(known.epoch, self._ended_in_epoch):
-                # A restarted lighthouse has registered an old incarnation of this replica. Send the current
-                # incarnation to correct the registration.
+            # A lighthouse that has welcomed or evicted the newer incarnation already knows of it.
+            is_from_new_lighthouse = welcome.epoch > max(known.epoch, self._ended_in_epoch)
+            if is_from_new_lighthouse:
                 self._send_hello(force_resume=True)
             return
-        # A restarted lighthouse knows of no eviction, and may accept the ended incarnation again.
-        is_revived = self._has_ended and known is not None and welcome.incarnation == known.incarnation
-        if is_revived and welcome.epoch <= self._ended_in_epoch:
-            return  # stale Welcome, requested before the incarnation ended
+        is_same_incarnation = known is not None and welcome.incarnation == known.incarnation
+        is_revived = is_same_incarnation and self._has_incarnation_ended
+        predates_eviction = is_revived and welcome.epoch <= self._ended_in_epoch
+        if not predates_eviction:
+            self._accept_welcome(welcome, now, starts_incarnation=is_revived or not is_same_incarnation)
+
+    def _accept_welcome(self, welcome: Welcome, now: float, *, starts_incarnation: bool) -> None:
         self.epoch = welcome.epoch
-        if known is not None:  # on a rejoin, also fetch the notifications missed in the meantime
+        if self.welcome is not None:  # on a rejoin, also fetch the notifications missed in the meantime
             first_epoch, first_seq = self._first_welcome
             welcome = welcome._replace(seq=first_seq if welcome.epoch == first_epoch else 0)
         else:
             self._first_welcome = welcome.epoch, welcome.seq
         self.welcome = welcome
         self.rejection = None
-        self._has_ended = False
-        if known is None or welcome.incarnation != known.incarnation or is_revived:
+        self._has_incarnation_ended = False
+        if starts_incarnation:
             self._last_quorum = None
             self._effects.append(NewIncarnation(welcome))
         if self.pending is RequestKind.JOIN:
@@ -366,9 +382,13 @@ class Requests:
 
     def _on_rejoin(self, rejoin: Rejoin, now: float) -> None:
         """Record that this incarnation has ended, and rejoin if the pending request needs that."""
-        if self.welcome is None or rejoin.incarnation != self.welcome.incarnation or self._has_ended:
+        if (
+            self.welcome is None
+            or rejoin.incarnation != self.welcome.incarnation
+            or self._has_incarnation_ended
+        ):
             return
-        self._has_ended = True
+        self._has_incarnation_ended = True
         self._ended_in_epoch = self.epoch
         if rejoin.cause.kind is CauseKind.HEARTBEAT_TIMEOUT:
             self._effects.append(HeartbeatsLost())
@@ -378,7 +398,8 @@ class Requests:
         # Keep sending the departure, because its reason affects the job's outcome.
         if self.pending is RequestKind.LEAVE and self._leave is not None and self._leave.reason:
             return
-        if self.pending in _EXPECTED_ACK or self.group_loss_cause is not None:
+        is_departing = self.pending in (RequestKind.WITHDRAWAL, RequestKind.LEAVE)
+        if is_departing or self.group_loss_cause is not None:
             self.clear_pending()
         elif self.pending is not RequestKind.NONE:
             self._request(now)

@@ -1,4 +1,16 @@
-"""Connects a node to the lighthouse, the server that coordinates the rendezvous of a multi-node run."""
+"""Connects a node to the lighthouse, the server that coordinates the rendezvous of a multi-node run.
+
+A *run* is the set of nodes with one ``--rdzv-id``. With the ID ``bert``, they register as the lighthouse's
+job ``rdzv/bert``. Workers that use a ``Manager`` form a separate job there, by default ``bert``.
+
+Where the lighthouse runs decides whether a round can do without node 0:
+
+- ``is_shared``: it is a server for several runs. No particular node is needed.
+- ``may_move``: one node hosts it, and another takes over if that node is lost.
+- ``fixed_address``: node 0 starts it at ``--master-addr``. Node 0 is needed only until a takeover, so
+  ``LighthouseRendezvous`` decides for each round.
+- None of these, which no current caller chooses: node 0 is always needed (``needs_node_0``).
+"""
 
 from __future__ import annotations
 
@@ -56,9 +68,12 @@ def connect(
         lighthouse_source: the flag or environment variable that set ``lighthouse``, for error messages.
         address: this node's address. Default: the local address that routes to the lighthouse.
         keep_alive_s: a lower bound on the heartbeat timeout of every node in the run. 0 sets no bound.
-        launcher, host, release: see ``NodeOffer``.
+        has_default_keep_alive: the user has not set ``keep_alive_s``, so a spare may replace a node sooner.
+        launcher: the token with which this node would hold the lighthouse's lease.
+        host: this node's host name, if the node can be excluded or drained.
+        release: this node's version of ProcGuard, to detect a mismatch among the nodes.
         is_shared: True if the lighthouse also serves other runs, so ``run_id`` must be unique.
-        fixed_address: where node 0 starts the lighthouse. Until that moves, its host is ``MASTER_ADDR``.
+        fixed_address: where node 0 starts the lighthouse. Until a takeover, its host is ``MASTER_ADDR``.
         may_move: whether another node can take over a lighthouse that is not shared.
         waits_as_spare: whether to wait beyond ``join_timeout_s`` while the run is full.
 
@@ -111,9 +126,10 @@ def connect(
     worker_environment = {
         "PROCGUARD_LIGHTHOUSE": str(lighthouse_address),
         "PROCGUARD_JOB_ID": run_id,
-        # From the repeated ID, a trainer learns that the lighthouse is set only for this rendezvous.
+        # If both IDs are equal and no replica is named, a Manager trains alone, without requesting quorums.
         RUN_JOB_ID: run_id,
     }
+    # The key of the job's own lighthouse comes from the launcher. Workers inherit the keys of a shared one.
     if settings.keys and not is_shared:
         worker_environment["PROCGUARD_KEYS"] = str(settings.keys)
     return LighthouseRendezvous(
@@ -123,8 +139,8 @@ def connect(
 
 def _replica_group_of_run(settings: TrainerSettings, run_id: str) -> HostedReplica | None:
     """If this run's workers form one replica group of a fault-tolerant job, return that group."""
-    # This must be the job that the workers will join. Without a lighthouse of their own, they get the run's
-    # ID.
+    # Predict the job that the workers will join. If the user has set a lighthouse, they use the Manager's
+    # default. Otherwise they get ``run_id`` from ``worker_environment``.
     job_id = settings.job_id or (DEFAULT_JOB if settings.lighthouse else run_id)
     timeout = settings.quorum_timeout or QUORUM_TIMEOUT
     return HostedReplica(job_id, settings.group, timeout.total_seconds()) if settings.group else None

@@ -135,17 +135,17 @@ class LighthouseRendezvous:
             if self._error is not None:
                 raise self._error
             self._rejoin_if_evicted()
-            self._membership.await_listener(LISTENER_TIMEOUT_S)
+            self._membership.await_listener(LISTENER_TIMEOUT_S)  # the process that sends the heartbeats
             with self._changed:
-                if self._has_left:  # leaving is also an eviction, which would skip both waits below
+                # After ``leave`` on another thread, the session counts as evicted. Neither wait below would
+                # run its check, and this loop would spin.
+                if self._has_left:
                     self._raise_if_join_failed(began_at)
                 assignment = self._await_assignment(offer, began_at)
                 if assignment is not None:
                     fixed_host = self._fixed_host()
                     joined = self._enter_round(assignment, fixed_host)
-                    needs_node_0 = bool(fixed_host) or self._options.needs_node_0
-                    # Node 0 may be among the excluded nodes, and then still hosts the lighthouse.
-                    if not needs_node_0 or _has_node_0(joined) or joined.excluded:
+                    if self._is_usable(joined, fixed_host):
                         break
                 # Sit out a round without node 0. After an eviction, ``cancel_reason`` is already set.
                 while not self._session.cancel_reason:
@@ -154,6 +154,16 @@ class LighthouseRendezvous:
         if problem := check_master_reachable(joined.nodes):
             _log.warning("The workers will be unable to connect: %s", problem)
         return joined
+
+    def _is_usable(self, joined: Round, fixed_host: str) -> bool:
+        """Return False for a round that lacks node 0 although the job depends on that node.
+
+        With ``--master-addr gpu0``, the workers expect rank 0 on gpu0, so the other nodes wait for it. But if
+        the round excludes nodes, gpu0 may be one of them. It then still hosts the lighthouse, and waiting
+        would not bring it back. An exclusion has no node rank, so any exclusion counts.
+        """
+        needs_node_0 = bool(fixed_host) or self._options.needs_node_0
+        return not needs_node_0 or _has_node_0(joined) or bool(joined.excluded)
 
     def wait_reason(self) -> str:
         silent_s = time.monotonic() - self._session.last_received_at
@@ -191,7 +201,10 @@ class LighthouseRendezvous:
         return joined
 
     def _count_round(self, number: int) -> None:
-        """Update ``_trained_rounds``, from which all nodes derive the one that has trained the longest."""
+        """Update ``_trained_rounds``, which selects the node that writes the launch's report.
+
+        The node that has trained the longest has seen the most of the launch.
+        """
         if self._trained_rounds and number == self._last_round + 1:
             self._trained_rounds += 1
         else:
@@ -281,10 +294,9 @@ class LighthouseRendezvous:
         silent_s = now - session.last_received_at
         if silent_s > options.connect_timeout_s:
             raise LighthouseUnreachable(explain_unreachable(self._lighthouse_label, silent_s))
-        # ``GOES_ON`` means that the job is training without this node, so the wait is not a failure to form a
-        # round.
         may_wait = options.waits_as_spare or session.has_handed_over
-        if may_wait and session.waiting and session.waiting.reason is RoundReason.GOES_ON:
+        job_trains_without_node = session.waiting and session.waiting.reason is RoundReason.GOES_ON
+        if may_wait and job_trains_without_node:
             self._last_spare_at = now
         began_at = max(began_at, self._last_spare_at)
         if now - began_at > options.join_timeout_s and session.is_answered:

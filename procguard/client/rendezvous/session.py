@@ -1,14 +1,18 @@
 """The client side of the rendezvous protocol with the lighthouse server, as a state machine without I/O.
 
-A *round* is one completed rendezvous: a set of nodes that start their workers together.
+A node sends its entire state in one idempotent *report*, once per second, and the lighthouse replies with the
+status of the run. The protocol therefore tolerates lost messages. ``LighthouseRendezvous`` makes the updates,
+and ``SessionThread`` calls ``receive`` and ``time_passed``:
 
-A node sends its entire state in one idempotent *report*, on every change and once per second. The lighthouse
-replies to each report with the status of the run. The protocol therefore tolerates lost messages, and a
-restarted lighthouse can recover the current round from the reports.
+1. ``request_round`` puts an *offer* into the report. ``RoundFormed`` answers it, and the workers start.
+2. The lighthouse restarts, and its status shows no round. The node adds a *claim*, its copy of the round.
+3. Another node fails. The status now has a ``cancel_reason``, and the node requests the next round.
+4. The lighthouse may *exclude* the node as faulty or drained. It stays registered, and reports when it has
+   *handed over* its snapshots. In contrast, an *evicted* node counts as lost, and must register again.
 
-An *offer* in the report requests a place in the next round. A *claim* is the node's copy of its round, for a
-lighthouse that has forgotten it. ``LighthouseRendezvous`` makes the updates, and ``SessionThread`` calls
-``receive`` and ``time_passed``.
+An update that needs an answer goes through ``_change``, which increases the report's ``serial``. Any other
+update must keep the serial, because a new one resets ``is_answered``, and makes this node ignore a round that
+is just forming from its offer.
 """
 
 from __future__ import annotations
@@ -125,6 +129,7 @@ class NodeSession:
         self._change(now, failure=text or "no reason given", failure_kind=kind)
 
     def restart_for(self, purpose: str, now: float) -> None:
+        """End the round for a ``purpose`` that is not a failure, such as a drain."""
         self._change(now, purpose=purpose)
 
     def record_origin(self, origin: FailureOrigin) -> None:
@@ -204,8 +209,9 @@ class NodeSession:
         """Whether this node waits for a round while the job continues without it."""
         is_waiting = self._report.offer is not None and self.is_answered
         waiting = self.waiting if is_waiting else None
-        # ``GOES_ON`` is also the default reason, in which case ``have``, the number of waiting nodes, is 0.
-        return waiting is not None and waiting.reason is RoundReason.GOES_ON and waiting.have > 0
+        if waiting is None or not waiting.have:  # with no waiting node counted, the reason is only a default
+            return False
+        return waiting.reason is RoundReason.GOES_ON  # the job keeps training
 
     @property
     def exclusion_reason(self) -> str:
@@ -215,7 +221,7 @@ class NodeSession:
 
     @property
     def has_handed_over(self) -> bool:
-        """Whether this node has been excluded since its last round."""
+        """Whether this node has called ``handed_over`` since its last round."""
         return self._report.has_handed_over
 
     @property
@@ -235,6 +241,7 @@ class NodeSession:
     @property
     def should_stop_waiting(self) -> bool:
         """Whether a restart, an eviction or a failed run makes it pointless to wait for the other nodes."""
+        # A canceled round also restarts workers that have succeeded, unless they finished as ``FINAL``.
         runs_again = bool(self.cancel_reason) and self._report.finish is not Finish.FINAL
         return runs_again or self.eviction_cause is not None or self.end is RunEnd.FAILED
 
@@ -258,7 +265,7 @@ class NodeSession:
         status = self.status
         if self.eviction_cause or self.round is None or status is None or status.round != self.round.id:
             return CancelCause()
-        # An earlier lighthouse sends only the text, ``called_off``.
+        # A lighthouse of an earlier release sends only the text, ``called_off``.
         return status.cancel_cause or cancel_cause_of(status.called_off)
 
     @property
@@ -312,7 +319,7 @@ class NodeSession:
         answers = max(status.answers, self.status.answers if self.status else 0)
         self.status = status._replace(answers=answers)
         if self.round is not None and status.round == self.round.id:
-            # A later lighthouse knows only that these nodes are missing.
+            # A node's first entry wins, because a restarted lighthouse does not know why that node has left.
             self._next_absences = dict(status.absences) | self._next_absences
         is_forgotten = self.round is not None and status.round < self.round.id
         claim = self.round if is_forgotten else None
@@ -354,7 +361,8 @@ def describe_wait(waiting: RoundWaiting | None) -> str:
     if waiting is None:
         return "the lighthouse did not answer"
     missing = f"; waiting for {', '.join(waiting.missing)}" if waiting.missing else ""
-    if waiting.reason is RoundReason.GOES_ON and not waiting.need:
+    is_full = not waiting.need
+    if waiting.reason is RoundReason.GOES_ON and is_full:
         return "the job is full, so this node is a spare"
     reason = _REASONS.get(waiting.reason) or waiting.reason.name.lower().replace("_", " ")
     return f"{reason}: {waiting.have} of {waiting.need}{missing}"

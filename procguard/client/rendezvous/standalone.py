@@ -69,9 +69,11 @@ class StandaloneRendezvous:
         return True
 
     def restart_for(self, purpose: str) -> None:
+        """Record that the round ends for a ``purpose`` that is not a failure, such as a cold retry."""
         self._purpose = purpose
 
     def cancel_purpose(self) -> str:
+        """Return the purpose for which the round was canceled, or an empty string."""
         return self._purpose
 
     def finished(self) -> None:
