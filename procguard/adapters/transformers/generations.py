@@ -3,6 +3,9 @@
 A trainer such as ``GRPOTrainer`` generates completions once, buffers them, and trains on them for several
 micro-batches. A *lane* is the data that one of the launched replicas has under torchrun, and a *share* is one
 micro-batch of a lane. When a replica fails, another trains on its lane too.
+
+With two lanes, lane 0 has shares 0, 2, 4 and so on. If ``repeats`` is 2, shares 0 and 2 train on that lane's
+generation 0, and shares 4 and 6 on its generation 1.
 """
 
 from __future__ import annotations
@@ -43,14 +46,14 @@ class Generations:
         inputs = {}
         for share, batch in zip(shares, batches, strict=True):
             epoch, index = self._order.locate(share)
-            # ``number`` counts the lane's micro-batches. One generation serves ``repeats`` consecutive ones.
-            number = epoch * self._order.batches_per_epoch + index
-            key = share % layout.lanes, number // layout.repeats
+            micro_batch = epoch * self._order.batches_per_epoch + index
+            generation = micro_batch // layout.repeats
+            key = layout.lane_of(share), generation
             if share in self._inputs:
                 inputs[share] = self._inputs[share]
             else:
                 inputs[share], self._buffers[key] = self._trainer.generate_inputs(
-                    batch, number, self._buffers.get(key)
+                    batch, micro_batch, self._buffers.get(key)
                 )
             buffers[key] = self._buffers[key]
         # Keep only what this step has used.
@@ -70,20 +73,24 @@ class Generations:
     def load(self, buffers: list[Any]) -> None:
         device = self._trainer.args.device
         self._inputs = {}
-        self._buffers = {(lane, number): send_to_device(batch, device) for lane, number, batch in buffers}
+        self._buffers = {
+            (lane, generation): send_to_device(buffer, device) for lane, generation, buffer in buffers
+        }
 
     def _with_job_tokens(self, inputs: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:
         """Replace each lane's token count, which normalizes the loss, with the mean over all lanes."""
         if not all(TOKENS in batch for batch in inputs.values()):
             return [dict(batch) for batch in inputs.values()]
         layout = self._order.layout
-        # A part is a micro-batch's index within the step. Row 0 sums the tokens, and row 1 counts the lanes.
-        parts = [share // layout.lanes % layout.accumulation for share in inputs]
+        # Each micro-batch of the step has a column. Row 0 sums the tokens, and row 1 counts the lanes.
+        columns = [layout.micro_batch_of(share) for share in inputs]
         sums = torch.zeros(2, layout.accumulation, device=self._trainer.args.device)
-        if self._schedule.contributes:
-            for part, batch in zip(parts, inputs.values(), strict=True):
-                sums[0, part] += batch[TOKENS]
-                sums[1, part] += 1
+        if self._schedule.contributes:  # otherwise, its batch is a placeholder whose gradients are ignored
+            for column, batch in zip(columns, inputs.values(), strict=True):
+                sums[0, column] += batch[TOKENS]
+                sums[1, column] += 1
         self._trainer.manager.allreduce(sums, "sum").wait()
         means = sums[0] / sums[1].clamp(min=1)
-        return [batch | {TOKENS: means[part]} for part, batch in zip(parts, inputs.values(), strict=True)]
+        return [
+            batch | {TOKENS: means[column]} for column, batch in zip(columns, inputs.values(), strict=True)
+        ]

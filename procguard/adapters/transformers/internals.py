@@ -100,7 +100,10 @@ class BaseTrainer(Trainer):
             self._totals.flops += flops
 
     def generate_inputs(self, batch: Any, number: int, buffer: Any) -> tuple[Any, Any]:
-        """Return the inputs of micro-batch ``number`` and the new ``buffer``, for a trainer of TRL."""
+        """Return the inputs of micro-batch ``number`` and the new ``buffer``, for a trainer of TRL.
+
+        TRL generates completions for several micro-batches together, and serves them from a buffer.
+        """
         self._step = number
         self._buffered_inputs = buffer
         self.model.train()

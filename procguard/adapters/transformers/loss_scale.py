@@ -6,11 +6,41 @@ that argument. So a replica's share cannot be expressed in it, and has to scale 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from procguard.adapters.patching import replaced
+from procguard.adapters.torch import MicroBatches, TrainingManager
+
+
+def job_divisor(tokens: Any, manager: TrainingManager, fixed: MicroBatches | None, ranks: int) -> Any:
+    """Return the loss divisor that gives all tokens of the job the same weight. This is a collective.
+
+    Args:
+        tokens: the step's tokens, summed over the ``ranks`` of this replica.
+        fixed: the step's batches, if the global batch is fixed.
+    """
+    divisor = tokens.float()
+    if fixed is None:
+        manager.allreduce(divisor).wait()  # the mean over the replicas
+    else:
+        # ``loss_divisor`` counts per rank. Trainer needs a total, since it multiplies the loss by ``ranks``.
+        divisor.fill_(fixed.loss_divisor(divisor / ranks) * ranks)
+    return divisor
+
+
+def lane_divisors(batches: list[Any], lanes: list[int], count: Callable[[list[Any]], Any]) -> list[Any]:
+    """Return the loss divisor of each batch, if each rank of torchrun divides by its own token count.
+
+    ``lanes`` has, for each batch, the replica that trains on it if all are alive. Two lanes with 300 and 500
+    tokens get the divisors 600 and 1,000, so that the losses add up to the mean of the lanes' own means.
+    """
+    by_lane: dict[int, list[Any]] = {}
+    for lane, batch in zip(lanes, batches, strict=True):
+        by_lane.setdefault(lane, []).append(batch)
+    divisors = {lane: count(of_lane) * len(by_lane) for lane, of_lane in by_lane.items()}
+    return [divisors[lane] for lane in lanes]
 
 
 @contextmanager

@@ -1,18 +1,21 @@
 """``ProcGuardTrainer``, a fault-tolerant subclass of Transformers' ``Trainer``.
 
-On the last micro-batch of a step, ``training_step`` blocks until the step commits, and retries with a new
-quorum if necessary. Trainer therefore never sees a failed step, and its gradient clipping, optimizer,
-scheduler and callbacks work unchanged. Each retry loads the batches that the new quorum assigns to this
-replica.
+Trainer never sees a failed step, so its gradient clipping, optimizer, scheduler and callbacks work unchanged.
+Take two replicas, A and B, with ``gradient_accumulation_steps=4`` and a fixed global batch of 8 batches:
 
-A *lane* is the data that one of the launched replicas would have under torchrun (see ``sample_order``). With
-a fixed global batch, the live replicas also train on the lanes of missing ones. ``_generations`` exists only
-for TRL's trainers that generate their own samples. ``BaseTrainer`` (in ``internals``) calls ``on_prepared``.
+1. ``train`` joins the job. Trainer then calls ``set_initial_training_values``, which builds the loader, and
+   (through ``BaseTrainer``) ``on_prepared``, which loads a checkpoint or a peer's state.
+2. In each step, Trainer calls ``get_batch_samples``, which joins a quorum and queues A's 4 batches.
+3. Trainer calls ``training_step`` 4 times. The last call averages the gradients and runs ``_commit``.
+4. B crashes, so the commit fails. Still inside that call, ``_commit`` joins a new quorum, trains on all 8
+   batches, and commits. Only then does Trainer update the weights.
+5. B restarts and *heals*: the Manager passes A's ``_healing_state`` to B's ``_heal``.
 
-Trainer's loop calls ``set_initial_training_values`` and ``on_prepared`` once. In each step, it calls
-``get_batch_samples``, and then ``training_step`` for each batch. A *share* is one micro-batch for each rank
-of a replica. One elected replica writes Trainer's checkpoints. The others keep each write pending until the
-next commit, and ``_writer.flush`` performs it if that replica has failed.
+The global batch is fixed by ``global_batch_size`` or ``auto_prepare``. Otherwise, A keeps its 4 batches in
+the retry. ``loss_scale`` makes the gradient independent of which replica runs which batch.
+
+One elected replica writes Trainer's checkpoints. The others keep each write pending until the next commit,
+and ``_writer.flush`` performs it if that replica has failed.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ import logging
 import os
 from collections.abc import Callable, Collection
 from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -55,7 +59,7 @@ from procguard.adapters.transformers.libraries import (
     generates_samples,
     without_completion_logs,
 )
-from procguard.adapters.transformers.loss_scale import scaled_loss
+from procguard.adapters.transformers.loss_scale import job_divisor, lane_divisors, scaled_loss
 from procguard.adapters.transformers.model_files import replacing_files
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.training_data import TrainingData
@@ -82,6 +86,17 @@ BAD_OVERRIDE_ERROR = (
 )
 
 _log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _QueuedBatch:
+    """A micro-batch of the current step that this replica has yet to train on."""
+
+    inputs: Any
+    divisor: Any = None
+    """Replaces the step's ``num_items_in_batch``, if that differs between the batches."""
+    generated: Any = None
+    """The samples that a trainer of TRL has generated from the prompts in ``inputs``."""
 
 
 class ProcGuardTrainer(BaseTrainer):
@@ -117,7 +132,8 @@ class ProcGuardTrainer(BaseTrainer):
     _matches_torchrun = False
     """Whether to train on the batches of a ``torchrun`` job with the launched number of ranks.
 
-    The script's batch size and accumulation then fix the global batch, unless it has ``global_batch_size``.
+    ``auto_prepare`` sets this (see ``mixing``). The script's batch size and accumulation then fix the global
+    batch, unless it has ``global_batch_size``.
     """
 
     def __init__(
@@ -139,12 +155,9 @@ class ProcGuardTrainer(BaseTrainer):
         self._replicas = replicas
         self._reducer: Any = None
         self._batches: MicroBatches
-        self._remaining_batches: list[Any] = []
+        self._remaining_batches: list[_QueuedBatch] = []
         self._generations: Generations | None = None
-        self._generated: list[Any] = []
-        """The generated inputs for each of ``_remaining_batches``, if there are ``_generations``."""
-        self._lane_counts: list[Any] = []
-        """The loss divisor for each of ``_remaining_batches``, or empty if they all have the same."""
+        """Exists only for TRL's trainers that generate their own samples."""
         self._step_losses: list[Any] = []
         self._calls_left = 0
         """How often Trainer's loop has yet to call ``training_step`` in this step."""
@@ -221,7 +234,7 @@ class ProcGuardTrainer(BaseTrainer):
             "transformers.Trainer, then train with the result"
         )
 
-    # --- data ---------------------------------------------------------------------------------------
+    # --- setup --------------------------------------------------------------------------------------
 
     def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
         return dataloader  # the Manager restores the data position
@@ -234,9 +247,8 @@ class ProcGuardTrainer(BaseTrainer):
         self._data = data
         self._loader = data.loader
         max_steps = data.max_steps()
-        # ``data.torchrun`` is the sample order, if each step has the batches that it has under torchrun.
-        if data.torchrun is not None and generates_samples(self):
-            self._generations = Generations(self, data.torchrun, self._loader.sampler)
+        if data.torchrun_order is not None and generates_samples(self):
+            self._generations = Generations(self, data.torchrun_order, self._loader.sampler)
         loop_of(self.manager).batches_can_move = not generates_samples(self)
         self.pop_callback(Epochs)
         self.pop_callback(DeferredEpochStop)
@@ -277,24 +289,15 @@ class ProcGuardTrainer(BaseTrainer):
                 f"the data was divided among {data_ranks} ranks, but parallelism_config leaves "
                 f"{replica.parallelism.data_ranks} data-parallel ranks; use DDP or FSDP2 over all ranks"
             )
-        self._single_replica_error = self._data.single_replica_error
-        if self._matches_torchrun and gathers_negatives(self):
-            self._single_replica_error = (
-                "the loss has gather_across_devices=True, which would cover only one replica's ranks; turn "
-                "it off, or launch without --replicas"
-            )
-        if outside := self._held.trained_outside_model():
-            self._single_replica_error = (
-                f"the optimizer trains parameters that are not in the model ({outside}), so their gradients "
-                "would not be averaged and checkpoint_dir could not save them; make their module an "
-                "attribute of the model"
-            )
-            if self.manager.has_checkpoints:
-                raise UsageError(self._single_replica_error)
-        self._check_replicas(self._expected_replicas)
+        self._check_support_for_peers()
         loop_of(self.manager).has_scaler = self.accelerator.scaler is not None
         # ``_reducer`` wraps the model only to install the gradient-averaging hooks.
         self._reducer = PreparedModel(self.manager, model, replica.parallelism.local_group, None)
+        self._load_newest_state(resume_from_checkpoint)
+
+    def _load_newest_state(self, resume_from_checkpoint: Any) -> None:
+        """Complete Trainer's own resume. Then ``replica.start`` loads from ``checkpoint_dir`` or a peer."""
+        replica = self._replica
         if resume_from_checkpoint:
             self._epochs.load(Path(resume_from_checkpoint))
             self._held.load(Path(resume_from_checkpoint), replica.rank)
@@ -314,6 +317,24 @@ class ProcGuardTrainer(BaseTrainer):
         self._has_stopped_early &= not has_healed
         self._data.align_repeats()
 
+    def _check_support_for_peers(self) -> None:
+        """Find what limits this script to one replica, and raise if more are expected."""
+        self._single_replica_error = self._data.single_replica_error
+        if self._matches_torchrun and gathers_negatives(self):
+            self._single_replica_error = (
+                "the loss has gather_across_devices=True, which would cover only one replica's ranks; turn "
+                "it off, or launch without --replicas"
+            )
+        if outside := self._held.trained_outside_model():
+            self._single_replica_error = (
+                f"the optimizer trains parameters that are not in the model ({outside}), so their gradients "
+                "would not be averaged and checkpoint_dir could not save them; make their module an "
+                "attribute of the model"
+            )
+            if self.manager.has_checkpoints:
+                raise UsageError(self._single_replica_error)
+        self._check_replicas(self._expected_replicas)
+
     def _check_replicas(self, count: int) -> None:
         if count > 1 and self._single_replica_error is not None:
             raise UsageError(self._single_replica_error)
@@ -328,59 +349,60 @@ class ProcGuardTrainer(BaseTrainer):
         if not self.manager.steps_begun():
             self._replica.before_epoch_hooks(self.manager, self.optimizer, self._other_state)
 
-    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
-        """Start a step and load its micro-batches.
+    # --- the step -----------------------------------------------------------------------------------
 
-        Trainer expects ``gradient_accumulation_steps`` batches. With a fixed global batch, a replica can have
-        more, which the last ``training_step`` runs, or fewer, in which case the first calls do nothing.
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
+        """Start a step, and return its micro-batches and the loss divisor (``num_items_in_batch``).
+
+        Trainer expects exactly ``gradient_accumulation_steps`` batches, so the list is padded or cut.
         """
         if self._remaining_batches:
             raise UsageError(BAD_OVERRIDE_ERROR)
         self._writer.flush()
         self._batches = self._loader.micro_batches()
-        self._remaining_batches = self._batches.peek()
+        batches = self._batches.peek()
+        self._remaining_batches = [*map(_QueuedBatch, batches)]
         self._check_replicas(self.manager.num_participants())
-        self._generated = []
-        self._lane_counts = []
         self._step_losses = []
         self._writer.elect()
         self.state.is_world_process_zero = self.is_world_process_zero()
-        self._totals.begin_step(self._remaining_batches, contributes=self._loader.sampler.contributes)
-        count = self.count_items(self._remaining_batches, device)
-        if self.args.average_tokens_across_devices and count is not None:
-            count = count.float()
-            if not self._has_fixed_batch:
-                # Divide the loss by the mean token count across replicas, to weight all tokens equally.
-                self.manager.allreduce(count).wait()
-            else:
-                # Trainer's token count is a total over this replica's ranks. Convert it to a per-rank count
-                # for ``loss_divisor``, and convert the result back to a total, because Trainer multiplies the
-                # loss by the number of ranks.
-                ranks = self._replica.parallelism.data_ranks
-                count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
-        elif count is not None and self._data.torchrun is not None:
-            self._lane_counts = self._count_by_lane(self._data.torchrun.layout.lanes, device)
+        self._totals.begin_step(batches, contributes=self._loader.sampler.contributes)
+        divisor = self._choose_loss_divisor(batches, device)
         calls = self.args.gradient_accumulation_steps
         self._calls_left = calls
-        idle = self._remaining_batches[:1] * (calls - len(self._remaining_batches))
-        return idle + self._remaining_batches[:calls], count
+        padding = batches[:1] * (calls - len(batches))
+        return padding + batches[:calls], divisor
 
-    def _count_by_lane(self, lanes: int, device: Any) -> list[Any]:
-        """Return the loss divisor of each batch, if each rank of torchrun divides by its own token count."""
-        own = [place.share % lanes for place in self._loader.sampler.step_places]
-        batches: dict[int, list[Any]] = {}
-        for lane, batch in zip(own, self._remaining_batches, strict=True):
-            batches.setdefault(lane, []).append(batch)
-        counts = {lane: self.count_items(of_lane, device) * len(batches) for lane, of_lane in batches.items()}
-        return [counts[lane] for lane in own]
-
-    # --- the step -----------------------------------------------------------------------------------
+    def _choose_loss_divisor(self, batches: list[Any], device: Any) -> Any:
+        """Return the token count by which the model divides its summed loss, or None if it takes none."""
+        tokens = self.count_items(batches, device)
+        if tokens is None:
+            return None
+        if self.args.average_tokens_across_devices:  # every token of the job has the same weight
+            fixed = self._batches if self._has_fixed_batch else None
+            return job_divisor(tokens, self.manager, fixed, self._replica.parallelism.data_ranks)
+        if (order := self._data.torchrun_order) is not None:
+            # Each rank of torchrun divides by its own tokens. So if this replica also trains on the data
+            # (the *lane*) of a missing one, those batches have another divisor.
+            lanes = [order.layout.lane_of(place.share) for place in self._loader.sampler.step_places]
+            divisors = lane_divisors(batches, lanes, partial(self.count_items, device=device))
+            for queued, divisor in zip(self._remaining_batches, divisors, strict=True):
+                queued.divisor = divisor
+        return tokens
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
+        """Train on one batch. The step's last call also trains on all remaining batches, and commits.
+
+        With ``gradient_accumulation_steps=4``, Trainer makes 4 calls, whatever this replica has queued::
+
+            queued   call 1    call 2    call 3   call 4
+            a-b      padding   padding   a        b, commit
+            a-f      a         b         c        d, nested calls for e and f, commit
+        """
         if self._is_nested:
             return self._forward_and_backward(model, inputs, num_items_in_batch)
-        # This batch is only padding from ``get_batch_samples``.
-        if 0 < len(self._remaining_batches) < self._calls_left:
+        is_padding = 0 < len(self._remaining_batches) < self._calls_left
+        if is_padding:
             self._calls_left -= 1
             return torch.zeros((), device=self.args.device)
         loss = self._forward_and_backward(model, inputs, num_items_in_batch)
@@ -390,38 +412,14 @@ class ProcGuardTrainer(BaseTrainer):
             return torch.zeros_like(loss) if self._has_fixed_batch else loss
         return self._commit(model, self._finish_batches(model, num_items_in_batch, self._step_losses))
 
-    def _commit(self, model: Any, loss: Any, run_hooks: Callable[[], None] | None = None) -> Any:
-        """Retry the step until it commits. ``run_hooks`` is given if Trainer has already run them once."""
-        while True:
-            # The gradients are non-finite, and the script's hooks may yet repair them. See ``late_commit``.
-            if run_hooks is None and loop_of(self.manager).models.await_repair():
-                self._late_commit.postpone(model, partial(self._commit, model, loss))
-                return loss
-            self._writer.flush()
-            if self.manager.should_commit():
-                break
-            if self.manager.should_stop():  # stop retrying, because a new quorum may never form
-                raise StopRequested
-            model.zero_grad()
-            _, count = self.get_batch_samples(None, 0, self.args.device)
-            if self._epochs.needs_step_hooks:  # a heal overwrote the state that ``on_step_begin`` had set
-                self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
-            loss = self._finish_batches(model, count, [])
-            if run_hooks is not None:
-                run_hooks()
-        self._reducer.on_commit()
-        self._totals.commit_step()
-        self._callbacks.step_committed()
-        self._writer.clear()
-        return loss
-
     def _finish_batches(self, model: Any, num_items_in_batch: Any, losses: list[Any]) -> Any:
         """Train on the step's remaining batches, and return the loss to report to Trainer."""
         self._is_nested = True
         try:
             while left := len(self._remaining_batches):
                 # Call self.training_step, so that a subclass's override also runs for these batches.
-                losses.append(self.training_step(model, self._remaining_batches[0], num_items_in_batch))
+                inputs = self._remaining_batches[0].inputs
+                losses.append(self.training_step(model, inputs, num_items_in_batch))
                 if len(self._remaining_batches) != left - 1:
                     raise UsageError(BAD_OVERRIDE_ERROR)
         finally:
@@ -434,12 +432,13 @@ class ProcGuardTrainer(BaseTrainer):
         """Run Trainer's own ``training_step`` on one batch. Only the step's last batch averages gradients."""
         if not self._remaining_batches:
             raise UsageError(BAD_OVERRIDE_ERROR)
-        skips = self._generations is not None and self.manager.is_rehearsing()  # rewards may be expensive
-        if self._generations is not None and not (self._generated or skips):
-            self._generated = self._generations.inputs(self._remaining_batches)
-        if self._lane_counts:
-            num_items_in_batch = self._lane_counts.pop(0)
-        del self._remaining_batches[0]
+        # A replica that is catching up never commits its first step, so it skips the expensive rewards.
+        skips = self._generations is not None and self.manager.is_rehearsing()
+        if self._generations is not None and self._remaining_batches[0].generated is None and not skips:
+            self._generate_for_queue(self._generations)
+        queued = self._remaining_batches.pop(0)
+        if queued.divisor is not None:
+            num_items_in_batch = queued.divisor
         # ``get_batch_samples`` has only peeked at the batches. This marks one as consumed.
         self._loader.take()
         if skips:
@@ -448,22 +447,66 @@ class ProcGuardTrainer(BaseTrainer):
         with (
             self._reducer.no_sync() if self._remaining_batches else nullcontext(),
             self._reducer.splitting_graphs(),
-            self.using_inputs(self._generated.pop(0)) if self._generated else nullcontext(),
+            nullcontext() if queued.generated is None else self.using_inputs(queued.generated),
             self._collectives.watching(self.accelerator, has_peers=self.manager.has_peers),
         ):
-            if num_items_in_batch is None or not (self._has_fixed_batch and self._batches.weight):
-                return super().training_step(model, inputs, num_items_in_batch)
-            # Give the loss the counts that it has when all replicas are alive.
-            # ``weight`` is this replica's fraction of the step, so the factor is then 1. It multiplies both
-            # the divisor and the loss, which also suits a model that ignores the divisor. See ``loss_scale``.
-            factor = 1 / (self._batches.weight * self._replicas_with_samples)
-            is_one_world = self._matches_torchrun and self.args.average_tokens_across_devices
-            replicas = self._replicas_with_samples if is_one_world else 1
-            if factor == replicas == 1:
-                return super().training_step(model, inputs, num_items_in_batch)
-            self.current_gradient_accumulation_steps *= factor
-            with scaled_loss(self.accelerator, factor, replicas):
-                return factor * super().training_step(model, inputs, num_items_in_batch * (factor * replicas))
+            # ``weight`` is this replica's fraction of the step, or 0 if its gradients are ignored.
+            if num_items_in_batch is not None and self._has_fixed_batch and self._batches.weight:
+                return self._step_as_if_all_alive(model, inputs, num_items_in_batch)
+            return super().training_step(model, inputs, num_items_in_batch)
+
+    def _generate_for_queue(self, generations: Generations) -> None:
+        prompts = [queued.inputs for queued in self._remaining_batches]
+        for queued, generated in zip(self._remaining_batches, generations.inputs(prompts), strict=True):
+            queued.generated = generated
+
+    def _step_as_if_all_alive(self, model: Any, inputs: Any, divisor: Any) -> Any:
+        """Show the model the counts that it gets with all replicas alive, and scale its loss to compensate.
+
+        With one of two replicas down, this one has 8 batches and 1,000 tokens instead of 4 and 500, and
+        ``factor`` is 1/2. The model sees 4 and 500, and each loss is halved. If the model divides by either
+        count, the two changes cancel. If it ignores them, the halving makes up for twice as many batches.
+        """
+        factor = 1 / (self._batches.weight * self._replicas_with_samples)
+        # Under torchrun, the divisor and ``num_processes`` cover the whole job. Trainer multiplies the loss
+        # by ``num_processes``, so raising both by ``replicas`` cancels too.
+        shows_job_totals = self._matches_torchrun and self.args.average_tokens_across_devices
+        replicas = self._replicas_with_samples if shows_job_totals else 1
+        if factor == replicas == 1:
+            return super().training_step(model, inputs, divisor)
+        self.current_gradient_accumulation_steps *= factor
+        with scaled_loss(self.accelerator, factor, replicas):  # scales only the backward pass
+            loss_to_log = super().training_step(model, inputs, divisor * (factor * replicas))
+            return factor * loss_to_log
+
+    def _commit(self, model: Any, loss: Any, run_hooks: Callable[[], None] | None = None) -> Any:
+        """Retry the step until it commits, and return the loss of the attempt that did.
+
+        If the gradients are non-finite, the script's hooks may yet repair them. This then returns without a
+        commit, Trainer runs its clipping and those hooks, and ``LateCommit`` calls this again just before the
+        update. It passes ``run_hooks``, with which a retry repeats the clipping and the hooks.
+        """
+        while True:
+            if run_hooks is None and loop_of(self.manager).models.await_repair():
+                self._late_commit.postpone(model, partial(self._commit, model, loss))
+                return loss
+            self._writer.flush()
+            if self.manager.should_commit():
+                break
+            if self.manager.should_stop():  # stop retrying, because a new quorum may never form
+                raise StopRequested
+            model.zero_grad()
+            _, count = self.get_batch_samples(None, 0, self.args.device)  # joins a new quorum
+            if self._epochs.needs_step_hooks:  # a heal overwrote the state that ``on_step_begin`` had set
+                self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
+            loss = self._finish_batches(model, count, [])
+            if run_hooks is not None:
+                run_hooks()
+        self._reducer.on_commit()
+        self._totals.commit_step()
+        self._callbacks.step_committed()
+        self._writer.clear()
+        return loss
 
     # --- evaluation and logs ------------------------------------------------------------------------
 

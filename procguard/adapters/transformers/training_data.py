@@ -1,40 +1,31 @@
 """Turns the training ``DataLoader`` of a ``Trainer`` into an ``ElasticLoader``.
 
-It chooses the sample order (see ``sample_order``) and the global batch size, and converts between Trainer's
-steps and epochs and the Manager's data position. That position counts *shares*: the samples of one replica in
-one step, or in one micro-batch if the global batch is fixed.
+``ProcGuardTrainer`` creates one ``TrainingData`` per ``train`` call. ``BatchPlan`` chooses the sample order
+and the global batch size. This module builds the loader from that plan, and converts between Trainer's steps
+and epochs and the Manager's data position.
 
-A *lane* is the data that one of the launched replicas would have under torchrun. A *generating* trainer, such
-as TRL's ``GRPOTrainer``, repeats each batch of prompts, and keeps its completions between the repetitions.
+That position counts *shares*. With one rank per replica, a batch size of 8 and an accumulation of 4, a share
+is one replica's 32 samples of a step. If the global batch is fixed, a share is one micro-batch of 8 samples
+instead, and each replica accumulates as many shares as the quorum assigns to it.
 """
 
 from __future__ import annotations
 
-import copy
 import logging
 import math
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from procguard.adapters.torch import ElasticSampler, TrainingManager
 from procguard.adapters.torch.groups.rank_values import all_gather_values
 from procguard.adapters.torch.model.seeding import SEED_MODULUS
-from procguard.adapters.torch.replicas.data.batch_order import BatchOrder
 from procguard.adapters.torch.replicas.data.generator_order import DistributedOrder, EpochStarts
-from procguard.adapters.torch.replicas.data.global_batch import GlobalBatch
-from procguard.adapters.torch.replicas.data.indexed_source import (
-    split_batch_sampler,
-    standard_shuffle,
-    with_sampling,
-)
-from procguard.adapters.torch.replicas.data.rank_batches import with_rank_batches
+from procguard.adapters.torch.replicas.data.indexed_source import with_sampling
 from procguard.adapters.torch.replicas.setup.builder import ReplicaBuilder
-from procguard.adapters.transformers.libraries import generates_samples, is_repeat_sampler
-from procguard.adapters.transformers.sample_order import Layout, TorchrunOrder, TrainerOrder
+from procguard.adapters.transformers.batch_plan import BatchPlan
+from procguard.adapters.transformers.sample_order import TorchrunOrder
 from procguard.errors import UsageError
 
 _log = logging.getLogger(__name__)
@@ -48,7 +39,8 @@ class TrainingData:
         matches_torchrun: whether the script's batch size and accumulation fix the global batch.
 
     Attributes:
-        torchrun: the order, if steps have the micro-batches that they have under torchrun.
+        step_size: the samples per step over all replicas, if none is missing.
+        torchrun_order: the order, if steps have the micro-batches that they have under torchrun.
         single_replica_error: why the data cannot be divided among replicas, if it cannot.
     """
 
@@ -58,103 +50,51 @@ class TrainingData:
         self._args = trainer.args
         self._replicas = replicas
         self._manager: TrainingManager = trainer.manager
-        self.torchrun: TorchrunOrder | None = None
-        self.single_replica_error: str | None = None
-        seed = self._args.seed if self._args.data_seed is None else self._args.data_seed
-        option_seed = replica.options.data.get("seed")
-        if option_seed is not None:
-            seed = option_seed
-        accumulation = self._args.gradient_accumulation_steps
-        ranks = replica.parallelism.data_ranks
-        global_size = replica.options.global_batch_size
-        # Without this option, each rank divides its loss by its own token count in the step. A lane's batches
-        # must then stay on one replica.
-        keeps_lanes = not self._args.average_tokens_across_devices
-        layout = Layout(replicas, ranks, accumulation, trainer.accelerator.even_batches, keeps_lanes)
-        is_fixed = matches_torchrun and global_size is None
-        if is_fixed and trainer.accelerator.split_batches:
-            raise UsageError(
-                "split_batches=True is not supported; remove it from accelerator_config, and divide "
-                "per_device_train_batch_size by the number of ranks"
-            )
-        loader = with_rank_batches(original, ranks)
-        order = None
-        if isinstance(original, DataLoader) and type(original.sampler) is DistributedSampler:
-            loader = with_sampling(original, batch_size=original.batch_size, shuffle=original.sampler.shuffle)
-        if not isinstance(original, DataLoader) or original.batch_sampler is None:
-            pass  # ElasticLoader rejects it
-        elif isinstance(original.dataset, IterableDataset):
-            global_size = (
-                (original.batch_size or 1) * accumulation * layout.world_size if is_fixed else global_size
-            )
-            if generates_samples(trainer):
-                self.single_replica_error = (
-                    f"{type(trainer).__name__} repeats the prompts of a stream, which cannot be divided "
-                    "among replicas; use a dataset that has a length, without streaming"
-                )
-        else:
-            order = self._order(trainer, loader, seed, layout, global_size, is_fixed=is_fixed)
+        explicit_seed = replica.options.data.get("seed")
+        if explicit_seed is None:
+            explicit_seed = self._args.data_seed
+        seed = self._args.seed if explicit_seed is None else explicit_seed
+        plan = BatchPlan(
+            trainer,
+            original,
+            replicas=replicas,
+            ranks=replica.parallelism.data_ranks,
+            global_batch_size=replica.options.global_batch_size,
+            matches_torchrun=matches_torchrun,
+            seed=seed,
+            order_seed=self._order_seed,
+        )
+        self.torchrun_order = plan.order if isinstance(plan.order, TorchrunOrder) else None
+        self.single_replica_error = plan.single_replica_error
+        self.global_batch_size = plan.global_batch_size
         if replicas > 1 and self.single_replica_error is not None:
             raise UsageError(self.single_replica_error)
-        if order is not None:
-            loader = with_sampling(loader, batch_sampler=order)
-            global_size = global_size if self.torchrun is None else self.torchrun.global_batch_size
-        self.loader = replica.loader(
-            self._manager, loader, seed, accumulation if global_size is None else 1, global_size
-        )
+        loader = plan.loader if plan.order is None else with_sampling(plan.loader, batch_sampler=plan.order)
+        batches_per_share = self._args.gradient_accumulation_steps if self.global_batch_size is None else 1
+        self.loader = replica.loader(self._manager, loader, seed, batches_per_share, self.global_batch_size)
         self.loader.original = original
-        sampler = self.loader.sampler
-        if order is not None:
-            order.draws.starts = EpochStarts(sampler)
-        if isinstance(sampler, ElasticSampler) and sampler.order.shuffle:
-            if option_seed is None and self._args.data_seed is None and self._manager.syncs_at_start:
-                seed = torch.initial_seed() % SEED_MODULUS  # as in Accelerate; usually it is ``args.seed``
-                seed = all_gather_values(seed)[0] if replica.ranks > 1 else seed
-            # Accelerate shuffles with ``seed + epoch``, as a ``DistributedSampler`` does.
-            sampler.follow(seed, partial(DistributedOrder, sampler.order.dataset_size))
-        self.global_batch_size: int | None = global_size
-        self.step_size: int = global_size or sampler.order.share_size * replicas
+        if plan.order is not None:
+            # Save the sampler's RNG state with the job, so that a restart need not replay all earlier epochs.
+            plan.order.draws.starts = EpochStarts(self.loader.sampler)
+        self._shuffle_like_accelerate(seed, replica.ranks, is_seed_explicit=explicit_seed is not None)
+        self.step_size: int = self.global_batch_size or self.loader.sampler.order.share_size * replicas
 
-    def _order(
-        self, trainer: Any, loader: Any, seed: int, layout: Layout, size: int | None, *, is_fixed: bool
-    ) -> TrainerOrder | None:
-        """Return the order of a map-style dataset, or None if a plain shuffle describes it."""
-        batches = loader.batch_sampler
-        sampler, batch_size = split_batch_sampler(batches)
-        is_generating = batch_size is not None and generates_samples(trainer) and is_repeat_sampler(sampler)
-        # Only torchrun's layout keeps repeated batches on a replica, and a group of prompts in a micro-batch.
-        if is_generating and (
-            is_fixed or sampler.repeat_count > 1 or min(layout.ranks, layout.accumulation) > 1
-        ):
-            lanes = layout.lanes
-            if size is not None:
-                share = BatchOrder(1, self._args.train_batch_size, group_world_size=layout.ranks)
-                lanes = GlobalBatch.from_size(size, share).shares
-            layout = replace(layout, lanes=lanes, keeps_lanes=True, repeats=sampler.repeat_count)
-            sampler = copy.copy(sampler)
-            sampler.batch_size *= lanes  # the trainer sized it for the ranks of one replica
-            batches = BatchSampler(sampler, batches.batch_size, batches.drop_last)
-            is_fixed = True
-        order: TrainerOrder
-        if is_fixed:
-            self.torchrun = TorchrunOrder(batches, loader.dataset, seed, layout, self._order_seed)
-            order = self.torchrun
-            if not self.torchrun.steps_per_epoch:
-                raise UsageError(
-                    f"the dataset does not fill one batch on each of {layout.world_size} ranks; reduce "
-                    "per_device_train_batch_size or the number of replicas"
-                )
-        elif batch_size is not None and standard_shuffle(sampler, loader.dataset) is not None:
-            return None
-        else:
-            order = TrainerOrder(sampler, seed, batch_size, self._order_seed)
-        if not is_generating and order.repeats_batches(layout.ranks):
-            self.single_replica_error = (
-                f"{type(sampler).__name__} repeats each batch, but replicas do not share what "
-                f"{type(trainer).__name__} keeps between the repetitions; use a sampler that yields each "
-                "batch once, or train with one replica"
-            )
-        return order
+    def _shuffle_like_accelerate(self, seed: int, ranks: int, *, is_seed_explicit: bool) -> None:
+        """Have a new job shuffle with ``seed + epoch``, and record that seed as its ``order_seed``."""
+        sampler = self.loader.sampler
+        if not (isinstance(sampler, ElasticSampler) and sampler.order.shuffle):
+            return
+        # Accelerate defaults to PyTorch's seed, which is ``args.seed`` unless the script has reseeded. It may
+        # differ between replicas, so it is usable only if all begin by loading one replica's state.
+        if not is_seed_explicit and self._manager.syncs_at_start:
+            seed = torch.initial_seed() % SEED_MODULUS
+            seed = all_gather_values(seed)[0] if ranks > 1 else seed
+        sampler.follow(seed, partial(DistributedOrder, sampler.order.dataset_size))
+
+    @property
+    def _repeats_prompts(self) -> bool:
+        """Whether consecutive micro-batches have the same prompts, as in TRL's ``GRPOTrainer``."""
+        return self.torchrun_order is not None and self.torchrun_order.layout.repeats > 1
 
     def _order_seed(self) -> int | None:
         return self._manager.order_seed
@@ -174,16 +114,21 @@ class TrainingData:
         if self._args.max_steps > 0:
             return int(self._args.max_steps)
         steps = float(self._args.num_train_epochs * self.steps_per_epoch())
-        return round(steps) if self.torchrun is None else math.ceil(steps)
+        return round(steps) if self.torchrun_order is None else math.ceil(steps)
 
     def progress_at(self, step: int) -> dict[str, int]:
-        """Return the ``Manager`` state that continues a checkpoint that ``Trainer`` wrote at ``step``."""
+        """Return the ``Manager`` state that continues a checkpoint that ``Trainer`` wrote at ``step``.
+
+        With 80 samples per epoch, 32 per step and 8 per share, an epoch has 3 steps, of which the last is
+        short. After 4 steps, Trainer has used 80 + 32 samples, so the position is share 14.
+        """
         sampler = self.loader.sampler
         epoch, steps = divmod(step, self.steps_per_epoch())
         shares = (epoch * self.size() + steps * self.step_size) // sampler.order.share_size
         progress = {"step": step, "batches_committed": shares}
         if sampler.global_batch is not None:
-            # With a fixed global batch, the position is derived from the step and this offset.
+            # The position is now ``step * shares per step + offset``, in the example 4 * 4 - 2. It does not
+            # depend on ``batches_committed``, which counts each step's replicas.
             offset = shares - step * sampler.global_batch.shares
             progress |= {"batches_committed": step * self._replicas, "share_offset": offset}
         seed = self._manager.order_seed
@@ -194,7 +139,7 @@ class TrainingData:
 
         Does nothing for a stream, or for repeated batches, whose position must follow the step number.
         """
-        if self.loader.is_streaming or (self.torchrun is not None and self.torchrun.layout.repeats > 1):
+        if self.loader.is_streaming or self._repeats_prompts:
             return
         sampler = self.loader.sampler
         shares = -(-epoch * self.size() // sampler.order.share_size) - sampler.step_shares.stop
@@ -202,6 +147,6 @@ class TrainingData:
 
     def align_repeats(self) -> None:
         """After a resume with another batch size, return to a position at which repeated batches line up."""
-        if self.torchrun is not None and self.torchrun.layout.repeats > 1 and self._manager.share_offset:
+        if self._repeats_prompts and self._manager.share_offset:
             _log.warning("The global batch has changed, so the data position now follows the step number")
             self._manager.load_state_dict(self._manager.state_dict() | {"share_offset": 0})
