@@ -31,6 +31,8 @@ METADATA = ".metadata"
 NON_TENSOR_FILE = "__values.distcp"
 _PROTOCOL = 2
 _HEADER = pickle.PROTO + bytes([_PROTOCOL])
+_BEGIN_DICT = pickle.MARK
+_END_DICT = pickle.DICT
 _DCP = "torch.distributed.checkpoint"
 
 
@@ -105,8 +107,104 @@ def write_metadata(
     return checksums
 
 
+def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
+    """Yield the name of a file and its next bytes.
+
+    The metadata's pickle is streamed, because it can be very large. It loads as::
+
+        Metadata(
+            storage_data={(key, offsets): (file, offset, length)},  # written as the parts arrive
+            state_dict_metadata={key: (dtype, shape, boxes)},       # needs all parts
+            planner_data={key: path in the state dict},
+        )
+    """
+    entries = _MetadataEntries()
+    yield (
+        METADATA,
+        _HEADER + _instance("metadata", "Metadata") + _BEGIN_DICT + _emit("storage_data") + _BEGIN_DICT,
+    )
+    for part in parts:
+        yield from entries.add_leaves(part)
+        yield METADATA, entries.add_chunks(part)
+    yield from entries.resolve_aliases()
+    yield METADATA, _END_DICT + _emit("state_dict_metadata") + _BEGIN_DICT
+    yield from entries.describe()
+    rest = _items({"planner_data": entries.paths, "storage_meta": None, "version": "1.0.0"})
+    yield METADATA, _END_DICT + rest + _END_DICT + pickle.BUILD + pickle.STOP
+
+
+class _MetadataEntries:
+    """Collects the keys of all parts, and produces the items of the metadata's dicts."""
+
+    def __init__(self) -> None:
+        self.paths: dict[str, KeyPath] = {}
+        self._tensors: dict[str, TensorNode] = {}
+        self._boxes: dict[tuple[str, int], dict[_Opcodes, _Opcodes]] = {}
+        """Each tensor's boxes, by their offsets."""
+        self._aliases: dict[str, TensorNode] = {}
+        """The further keys of unsharded tensors that are stored under an earlier key."""
+        self._first_chunks = _FirstChunks()
+        self._values_bytes = 0
+
+    def add_leaves(self, part: Part) -> Iterator[tuple[str, bytes]]:
+        """Record the keys that no lower rank has, and store those values that are not tensors."""
+        for key, path, value in _entries(part):
+            if key in self.paths:
+                continue
+            # ``{"a.b": x, "a": {"b": y}}`` has two paths that flatten to one key, which DCP rejects. A tensor
+            # that was given another key therefore moves to the top level.
+            self.paths[key] = path if key == _joined(path) else (key,)
+            if not isinstance(value, TensorNode):
+                yield from self._store_value(key, value)
+            elif value.key == key:
+                self._tensors[key] = value
+                self._boxes[key, value.group] = {}
+            else:
+                self._aliases[key] = value
+
+    def _store_value(self, key: str, value: Any) -> Iterator[tuple[str, bytes]]:
+        record = io.BytesIO()
+        new_archive(record, pickle.dumps(value, _PROTOCOL)).close()
+        yield NON_TENSOR_FILE, record.getvalue()
+        yield METADATA, _storage_item(key, None, NON_TENSOR_FILE, (self._values_bytes, record.tell()))
+        self._values_bytes += record.tell()
+
+    def add_chunks(self, part: Part) -> bytes:
+        """Return the ``storage_data`` items of the chunks that no lower rank has."""
+        self._first_chunks.add(part)
+        items = []
+        for chunk in part.chunks:
+            boxes = self._boxes.get((chunk.key, chunk.group))  # None if another group's tensor has the key
+            offsets = _size(chunk.offsets)
+            if boxes is not None and offsets not in boxes:
+                boxes[offsets] = _box(chunk.offsets, chunk.sizes)
+                items.append(
+                    _storage_item(chunk.key, offsets, data_file(part.rank, chunk.file), chunk.record)
+                )
+        return b"".join(items)
+
+    def resolve_aliases(self) -> Iterator[tuple[str, bytes]]:
+        """Yield a ``storage_data`` item for each alias, which points to its tensor's only chunk."""
+        records = self._first_chunks.find({(alias.key, alias.group) for alias in self._aliases.values()})
+        for key, alias in self._aliases.items():
+            origin = (0,) * len(alias.shape)
+            self._tensors[key] = alias
+            self._boxes[key, alias.group] = {_size(origin): _box(origin, tuple(alias.shape))}
+            yield METADATA, _storage_item(key, _size(origin), *records[alias.key, alias.group])
+
+    def describe(self) -> Iterator[tuple[str, bytes]]:
+        """Yield the items of ``state_dict_metadata``."""
+        non_tensor = _object("metadata", "BytesStorageMetadata", {})
+        for key in self.paths:
+            node = self._tensors.get(key)
+            described = (
+                _tensor_metadata(node, [*self._boxes[key, node.group].values()]) if node else non_tensor
+            )
+            yield METADATA, _emit(key) + described.code
+
+
 class _FirstChunks:
-    """Remembers where each tensor begins, because an entry of a later part may refer to any of them.
+    """Remembers where each tensor begins, because an alias in a later part may refer to any of them.
 
     The lists are compressed, because every rank has tensors of its own, such as the optimizer's counters.
     """
@@ -132,69 +230,12 @@ class _FirstChunks:
         return found
 
 
-def _metadata_pieces(parts: Iterable[Part]) -> Iterator[tuple[str, bytes]]:
-    """Yield the name of a file and its next bytes.
-
-    The metadata's pickle is streamed, because it can be very large. Its ``storage_data``, the location of
-    each chunk, is written as the parts arrive. Its ``state_dict_metadata``, the boxes of each tensor, needs
-    all parts and follows at the end.
-    """
-    paths: dict[str, KeyPath] = {}
-    nodes: dict[str, TensorNode] = {}
-    boxes: dict[tuple[str, int], dict[_Opcodes, _Opcodes]] = {}
-    aliases: dict[str, TensorNode] = {}  # entries that refer to the unsharded tensor of an earlier entry
-    first_chunks = _FirstChunks()
-    position = 0
-    yield (
-        METADATA,
-        _HEADER + _instance("metadata", "Metadata") + pickle.MARK + _emit("storage_data") + pickle.MARK,
-    )
-    for part in parts:
-        for key, path, value in _entries(part):
-            if key in paths:
-                continue
-            # DCP rejects different paths that flatten to the same key.
-            paths[key] = path if key == _joined(path) else (key,)
-            if isinstance(value, TensorNode) and value.key == key:
-                nodes[key] = value
-                boxes[key, value.group] = {}
-            elif isinstance(value, TensorNode):
-                aliases[key] = value
-            else:
-                record = io.BytesIO()
-                new_archive(record, pickle.dumps(value, _PROTOCOL)).close()
-                yield NON_TENSOR_FILE, record.getvalue()
-                yield METADATA, _storage_item(key, None, NON_TENSOR_FILE, (position, record.tell()))
-                position += record.tell()
-        first_chunks.add(part)
-        items = []
-        for chunk in part.chunks:
-            held = boxes.get((chunk.key, chunk.group))
-            offsets = _size(chunk.offsets)
-            if held is not None and offsets not in held:
-                held[offsets] = _box(chunk.offsets, chunk.sizes)
-                items.append(
-                    _storage_item(chunk.key, offsets, data_file(part.rank, chunk.file), chunk.record)
-                )
-        yield METADATA, b"".join(items)
-    records = first_chunks.find({(alias.key, alias.group) for alias in aliases.values()})
-    for key, alias in aliases.items():
-        origin = (0,) * len(alias.shape)
-        nodes[key] = alias
-        boxes[key, alias.group] = {_size(origin): _box(origin, tuple(alias.shape))}
-        yield METADATA, _storage_item(key, _size(origin), *records[alias.key, alias.group])
-    yield METADATA, pickle.DICT + _emit("state_dict_metadata") + pickle.MARK
-    non_tensor = _object("metadata", "BytesStorageMetadata", {})
-    for key in paths:
-        node = nodes.get(key)
-        described = _tensor_metadata(node, [*boxes[key, node.group].values()]) if node else non_tensor
-        yield METADATA, _emit(key) + described.code
-    rest = _items({"planner_data": paths, "storage_meta": None, "version": "1.0.0"})
-    yield METADATA, pickle.DICT + rest + pickle.DICT + pickle.BUILD + pickle.STOP
-
-
 def _entries(part: Part) -> Iterator[tuple[str, KeyPath, Any]]:
-    """Yield DCP's key, the path and the value of each leaf. Of a tensor's entries, the first has its key."""
+    """Yield DCP's key, the path and the value of each leaf.
+
+    In ``{"best": t, "last": t}``, both leaves can be a node with the key "best". The second is then an
+    *alias*, and is yielded under its own path, "last".
+    """
     seen: set[str] = set()
     for path, value in leaves(skeleton(part)):
         if isinstance(value, TensorNode) and value.key not in seen:

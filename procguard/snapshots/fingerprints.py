@@ -24,6 +24,12 @@ LOW_PRECISION_TOLERANCE = 0.6
 SCALED_SHARE = 0.95
 RANKS_LISTED = 8
 
+# A *distance* is a relative difference: 0 for equal values, or else a positive number or one of these.
+_MISMATCH = math.inf
+"""Exceeds every tolerance."""
+_SPOILED = math.nan
+"""The fault has affected the first attempt, so a difference does not show that state is missing."""
+
 DATA = "data"
 RNG = "RNG state"
 RATES = "learning rates"
@@ -101,7 +107,7 @@ class Comparison:
     is_whole_step: bool = False
     """Whether the first attempt had completed the step."""
     may_have_other_data: bool = False
-    """Whether the batch differs with which the first attempt raised an exception."""
+    """Whether the data differs, but is excused because the first attempt raised or was spoiled."""
 
 
 def compare(
@@ -113,21 +119,20 @@ def compare(
         tolerances[GRADIENTS] = LOW_PRECISION_TOLERANCE
     result = Comparison(is_whole_step=first.next_rates is not None)
     distances = list(_distances(first, repeat))
-    # A distance of 0 means equal, and NaN that the fault has made a comparison impossible. In a step that the
-    # first attempt did not finish, the fault may also have changed the numbers.
+    # In a step that the first attempt did not finish, the fault may have changed the numbers.
     for name, distance in distances:
         if not distance:
             result.equal.append(name)
         elif distance <= tolerances.get(name, 0.0):
             result.noise = distance
-        elif math.isnan(distance) or (name in (WEIGHTS, GRADIENTS, UPDATE) and not result.is_whole_step):
+        elif _is_spoiled(distance) or (name in (WEIGHTS, GRADIENTS, UPDATE) and not result.is_whole_step):
             result.uncertain.append(name)
         else:
             result.different.append(name)
     excused = set()
     if GRADIENTS not in result.different and UPDATE not in result.different:
         excused.add(RNG)  # a logger may draw random numbers
-    if any(math.isnan(distance) for _, distance in distances):  # a corrupt batch may have spoiled the step
+    if any(_is_spoiled(distance) for _, distance in distances):  # a corrupt batch may have spoiled the step
         excused.add(DATA)
     # A corrupt batch may also have caused the exception.
     if first.has_raised and not first.updates:
@@ -136,6 +141,10 @@ def compare(
     result.uncertain += [name for name in result.different if name in excused]
     result.different = [name for name in result.different if name not in excused]
     return result
+
+
+def _is_spoiled(distance: float) -> bool:
+    return math.isnan(distance)
 
 
 def _are_gradients_scaled(first: Fingerprint, repeat: Fingerprint) -> bool:
@@ -149,27 +158,32 @@ def _are_gradients_scaled(first: Fingerprint, repeat: Fingerprint) -> bool:
 
 
 def _distances(first: Fingerprint, repeat: Fingerprint) -> Iterator[tuple[str, float]]:
-    """Yield the relative difference of each thing that both have recorded, or NaN if it is spoiled."""
+    """Yield the distance of each thing that both attempts have recorded."""
     for old_batch, new_batch in zip(first.batches, repeat.batches, strict=False):
         yield DATA, _exact_distance(old_batch, new_batch)
-    is_exact = True
+    # A fault can make a loss scaler skip an update of the first attempt, but it cannot add one. So only an
+    # update that the repeat lacks is evidence against the resume.
+    repeat_lacks_update = len(repeat.updates) < len(first.updates)
+    has_diverged = False
     for old, new in zip(first.updates, repeat.updates, strict=False):
-        # If the fault made a loss scaler skip an update, the rest of the step cannot be compared.
-        if old.optimizer != new.optimizer or (old.before == old.after and new.before != new.after):
-            yield UPDATE, math.inf if len(repeat.updates) < len(first.updates) else math.nan
-            return
+        only_first_skipped = old.before == old.after and new.before != new.after
+        if old.optimizer != new.optimizer or only_first_skipped:
+            yield UPDATE, _MISMATCH if repeat_lacks_update else _SPOILED
+            return  # the remaining updates do not correspond
         if old.rates:
             yield RATES, _exact_distance(old.rates, new.rates)
-        # An optimizer such as Adam can turn the smallest difference of a gradient into a large one.
-        for name, distance in _distances_of_update(old, new) if is_exact else ():
+        if has_diverged:  # Adam can turn the smallest difference of a gradient into a large one
+            continue
+        for name, distance in _distances_of_update(old, new):
             yield name, distance
             if distance and name != RNG:
-                is_exact = False
+                has_diverged = True
                 break
-    if len(repeat.updates) < len(first.updates):
-        yield UPDATE, math.inf
-    elif len(repeat.updates) > len(first.updates) and first.next_rates is not None:
-        yield UPDATE, math.nan
+    has_first_ended = first.next_rates is not None  # otherwise, it failed before its remaining updates
+    if repeat_lacks_update:
+        yield UPDATE, _MISMATCH
+    elif len(repeat.updates) > len(first.updates) and has_first_ended:
+        yield UPDATE, _SPOILED
     elif first.next_rates:
         yield RATES, _exact_distance(first.next_rates, repeat.next_rates)
 
@@ -207,19 +221,19 @@ def _change(update: Update) -> Sequence[float]:
 
 
 def _distance(old: Sequence[float], new: Sequence[float]) -> float:
-    """Return the relative Euclidean distance between two samples.
-
-    Return NaN if the first attempt's values are not finite, which is a sign of the fault.
-    """
+    """Return the relative Euclidean distance between two samples."""
     if not all(map(math.isfinite, old)):
-        return math.nan
+        return _SPOILED
     if len(old) != len(new) or not all(map(math.isfinite, new)):
-        return math.inf
+        return _MISMATCH
     return math.dist(old, new) / (max(math.hypot(*old), math.hypot(*new)) or 1.0)
 
 
 def describe(step: int, by_rank: Sequence[Comparison], *, is_seeded: bool = False) -> tuple[str, bool]:
-    """Return the line for a resume from ``step``, and whether it reports a difference."""
+    """Return the line for a resume from ``step``, and whether it reports a difference.
+
+    ``is_seeded`` means that the script already seeds PyTorch, so the advice to do so would not help.
+    """
     differing = {
         name: [rank for rank, comparison in enumerate(by_rank) if name in comparison.different]
         for name in _DIFFERENCES
@@ -239,9 +253,10 @@ def describe(step: int, by_rank: Sequence[Comparison], *, is_seeded: bool = Fals
 
 
 def _agreement(step: int, by_rank: Sequence[Comparison]) -> str:
-    compared = [comparison for comparison in by_rank if comparison.is_whole_step] or [
-        comparison for comparison in by_rank if comparison.equal
-    ]
+    """Describe how much of a step is proven equal, given that no rank has found a difference."""
+    # Use the ranks that had finished the step. If there are none, use those that had recorded its start.
+    finished = [comparison for comparison in by_rank if comparison.is_whole_step]
+    compared = finished or [comparison for comparison in by_rank if comparison.equal]
     noise = max(comparison.noise for comparison in by_rank)
     unproven = {name for comparison in by_rank for name in comparison.uncertain}
     unproven.update((GRADIENTS, UPDATE) if noise else ())
@@ -251,7 +266,7 @@ def _agreement(step: int, by_rank: Sequence[Comparison]) -> str:
     scope = f" on the {len(compared)} of {len(by_rank)} ranks that have its record"
     scope = "" if len(compared) == len(by_rank) else scope
     listed = " and ".join(filter(None, [", ".join(equal[:-1]), equal[-1]]))
-    if not compared[0].is_whole_step:
+    if not finished:
         return f"The start of step {step} matches the first attempt{scope} in its {listed}."
     if UPDATE in equal and not unproven:
         return f"The repeated step matches the first attempt{scope}."

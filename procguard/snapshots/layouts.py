@@ -1,10 +1,22 @@
 """Where the files of a checkpoint are staged, and how they are published atomically.
 
-A file system renames a directory. A bucket cannot, so the files are written to their final place, and one
-small object commits them. Both layouts name a staged checkpoint ``STEP-SNAPSHOT`` in ``STAGING``.
+A writer calls ``begin``, and ``new_file`` for each file. The writer that finds all ranks' files there calls
+``commit``. Below, step 100 is published, step 200 is being written, and step 50 is being deleted. ``ID`` is a
+snapshot's ID. A file system commits by renaming a directory::
 
-A writer calls ``begin`` and ``new_file`` for its files. The writer that finds all ranks' files there calls
-``commit``.
+    step-000000100.dcp/
+    STAGING/200-ID/                      the complete files
+    STAGING/200-ID.RANDOM.HOST.tmp       a file that is being written
+    STAGING/200-ID.WRITER.progress.tmp   a marker, which changes while its writer is active
+    STAGING/50-expired-RANDOM/
+
+A bucket cannot rename, so the files are written to their final place, and one small object commits them.
+There, a marker also leads ``remove_staged`` to files that may have to be deleted::
+
+    step-000000100.json                  the commit, which names step-000000100-ID.dcp/
+    step-000000200-ID.dcp/               the complete files
+    STAGING/200-ID.WRITER                a marker, which changes while its writer is active
+    STAGING/50-ID.expired                a marker that ``delete`` has left
 """
 
 from __future__ import annotations
@@ -18,7 +30,7 @@ import shutil
 import socket
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -111,7 +123,11 @@ class RenameLayout:
         return self._staging / f"{step}-{snapshot}.{self._writer}{_MARKER_SUFFIX}"
 
     def versions(self, is_relevant: Callable[[str], bool], limit: int | None) -> dict[str, str | None]:
-        """Map names in ``STAGING`` to versions. Each costs a request, so those beyond ``limit`` are None."""
+        """Map each name in ``STAGING`` to a string that changes when the file does.
+
+        A node that waits for other writers polls this, to see whether they still make progress. Each version
+        costs a request, so markers come first, and those beyond ``limit`` are None.
+        """
         names = sorted(filter(is_relevant, self._storage.names(STAGING)))
         names.sort(key=lambda name: not name.endswith(_MARKER_SUFFIX))
         versions: dict[str, str | None] = dict.fromkeys(names)
@@ -174,9 +190,8 @@ class RenameLayout:
             name = match[2]
             with suppress(OSError):
                 # Each rank's write in progress has a file here, so ask for an age only if it matters.
-                is_old = (
-                    is_unwanted(step, name, True) and time.time() - path.stat().st_mtime > ABANDONED_AFTER_S
-                )
+                is_unwanted_if_old = is_unwanted(step, name, True)
+                is_old = is_unwanted_if_old and time.time() - path.stat().st_mtime > ABANDONED_AFTER_S
                 if name.startswith("expired-") or is_unwanted(step, name, is_old):
                     self._remove(path, step)
 
@@ -246,7 +261,7 @@ class CommitLayout:
 
     def unpublished(self) -> set[tuple[int, str]]:
         matches = filter(None, map(STAGED.fullmatch, self._storage.names(STAGING)))
-        begun = {(int(match[1]), match[2].rpartition(".")[0]) for match in matches}
+        begun = {_step_and_snapshot(match) for match in matches}
         # A directory with a manifest may have been published, and then set aside or deleted.
         return {attempt for attempt in begun if MANIFEST not in self._storage.names(self.staged(*attempt))}
 
@@ -278,10 +293,12 @@ class CommitLayout:
         self._storage.delete(f"{STAGING}/{name}")
 
     def delete(self, step: int) -> None:
+        """Unpublish a step, and mark its files as expired. The next ``remove_staged`` deletes them."""
         with suppress(FileNotFoundError, Damaged):
             place = self.place_of(step)
-            # If this process is killed in between, the entry in STAGING leads ``remove_staged`` to the files.
-            self._storage.put(f"{STAGING}/{step}-{place[len(step_name(step)) + 1 : -4]}.expired", b"")
+            snapshot = place[len(f"{step_name(step)}-") :].removesuffix(".dcp")
+            # The marker comes first, so that the files are still found if this process is killed.
+            self._storage.put(f"{STAGING}/{step}-{snapshot}.expired", b"")
         self._storage.delete(self.entry_of(step))
 
     def remove_staged(self, is_unwanted: IsUnwanted) -> None:
@@ -291,28 +308,42 @@ class CommitLayout:
         by_snapshot: dict[tuple[int, str], list[Entry]] = {}
         for entry in entries:
             if match := STAGED.fullmatch(entry.name):
-                by_snapshot.setdefault((int(match[1]), match[2].rpartition(".")[0]), []).append(entry)
+                by_snapshot.setdefault(_step_and_snapshot(match), []).append(entry)
         names = self._storage.names() if by_snapshot else []
         for (step, snapshot), markers in by_snapshot.items():
-            place = self.staged(step, snapshot)
-            entry_name = self.entry_of(step)
+            is_step_published = self.entry_of(step) in names
             is_expired = any(marker.name.endswith(".expired") for marker in markers)
             is_old = now - max(marker.modified for marker in markers) > ABANDONED_AFTER_S
-            if not (is_expired or entry_name in names or is_unwanted(step, snapshot, is_old)):
-                continue
+            if not (is_expired or is_step_published or is_unwanted(step, snapshot, is_old)):
+                continue  # it may still be written and committed
             with suppress(OSError):
-                commits = [name for name in names if name.startswith(entry_name)]  # also those set aside
-                # If a commit names these files, they stay, and only their markers are deleted.
-                if any(place.encode() in self._storage.read(commit, _COMMIT_BYTES_MAX) for commit in commits):
-                    if is_expired and entry_name in names:
-                        continue  # another writer is deleting it
+                if self._is_committed(step, snapshot, names):
+                    is_being_unpublished = is_expired and is_step_published  # by another writer's ``delete``
+                    if not is_being_unpublished:
+                        self._delete_markers(markers)
                 elif is_expired or is_unwanted(step, snapshot, is_old):
-                    for name in self._storage.names(place):
-                        self._storage.delete(f"{place}/{name}")
-                else:
-                    continue
-                for marker in markers:
-                    self._storage.delete(f"{STAGING}/{marker.name}")
+                    self._delete_files(self.staged(step, snapshot))
+                    self._delete_markers(markers)
+
+    def _is_committed(self, step: int, snapshot: str, names: Iterable[str]) -> bool:
+        """Return whether a commit among ``names`` refers to the snapshot, even one that was set aside."""
+        place = self.staged(step, snapshot)
+        commits = [name for name in names if name.startswith(self.entry_of(step))]
+        return any(place.encode() in self._storage.read(commit, _COMMIT_BYTES_MAX) for commit in commits)
+
+    def _delete_files(self, place: str) -> None:
+        for name in self._storage.names(place):
+            self._storage.delete(f"{place}/{name}")
+
+    def _delete_markers(self, markers: list[Entry]) -> None:
+        for marker in markers:
+            self._storage.delete(f"{STAGING}/{marker.name}")
+
+
+def _step_and_snapshot(marker: re.Match[str]) -> tuple[int, str]:
+    """Parse a bucket's marker ``STEP-SNAPSHOT.SUFFIX``, which ``STAGED`` has matched."""
+    snapshot, _, _ = marker[2].rpartition(".")
+    return int(marker[1]), snapshot
 
 
 class SyncedFile(io.BufferedWriter):

@@ -1,14 +1,15 @@
 """Shares the files of frozen parameters between the checkpoints on a file system, through hard links.
 
-A chunk is unchanged if it has the same entry in ``Part.content_ids`` as in the previous checkpoint, and its
-file has not been modified since. Any other chunk is compared with the file byte for byte, as all are in the
-first checkpoint after a restart.
+Take a LoRA job. Its first checkpoint puts all of a rank's frozen *chunks* (tensors or shards) into one file,
+as consecutive ``torch.save`` archives. The next checkpoint links that file if every chunk in it is unchanged.
+Otherwise, it writes the unchanged chunks and the others to separate files, so that the third can link again.
 
-A rank and its launcher may stage one part concurrently, and group its chunks differently. A file is therefore
-named after its chunks, so that files with equal names have equal contents.
+A chunk keeps its random *content ID* while the worker can prove that it is unchanged. Without that proof, as
+after a restart, or if the file has been modified, the chunk is compared with the file byte for byte.
 
-A *part* is what one rank saves, and a *chunk* is one tensor or shard in it. A frozen chunk keeps its random
-*content ID* while the worker can prove that it is unchanged.
+When a job stops, the launcher writes the newest snapshot, which the rank may still be writing too. The two
+may group the chunks differently. A file is therefore named after its chunks, so that files with equal names
+have equal contents.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from __future__ import annotations
 import hashlib
 import os
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from itertools import takewhile
 from pathlib import Path
@@ -61,6 +62,7 @@ class SharedFiles:
         self._read = read
         self._staged = staged
         self._new_file = new_file
+        # A spare chunk is a copy of one that another node writes.
         self._pending = _distinct(chunk for chunk in part.chunks if chunk.is_frozen and not chunk.is_spare)
         self.stored: dict[tuple[int, int], Chunk] = {}
         self.non_finite: set[str] = set()
@@ -87,28 +89,36 @@ class SharedFiles:
                 return
             if hasattr(os, "posix_fadvise"):  # compare with the disk, not with the page cache
                 os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-            position = 0
-            for old in earlier:
-                chunk = self._pending.get(old.key)
-                if chunk and chunk.key in unchanged:
-                    equal.append((chunk, old))
-                elif chunk and (found := self._find(chunk, descriptor, position)):
-                    equal.append((chunk, found))
-                _, archive_bytes = old.record
-                position += archive_bytes
-            if len(equal) == len(earlier):
-                number = _number_of(earlier)
-                link = self._staged / data_file(self._rank, number)
-                os.link(path, link)
-                # The path may have been replaced since the comparison.
-                if os.path.samestat(status, link.stat()):
-                    for chunk, found in equal:
-                        self._record(chunk, replace(found, file=number))
-                    return
+            equal.extend(self._equal_chunks(descriptor, earlier, unchanged))
+            number = _number_of(earlier)
+            if len(equal) == len(earlier) and self._link(path, status, number):
+                for chunk, stored in equal:
+                    self._record(chunk, replace(stored, file=number))
+                return
+        # A chunk has changed, the file is unreadable, or the file system has no hard links.
         self._write([chunk for chunk, _ in equal])
 
-    def _find(self, chunk: Chunk, descriptor: int, position: int) -> Chunk | None:
-        """Return the chunk with its location, if the file has its archive at ``position``."""
+    def _equal_chunks(
+        self, descriptor: int, earlier: Sequence[Chunk], unchanged: set[str]
+    ) -> Iterator[tuple[Chunk, Chunk]]:
+        """Yield each pending chunk that the file already holds, and its description in that file."""
+        position = 0
+        for old in earlier:
+            chunk = self._pending.get(old.key)
+            if chunk and chunk.key in unchanged:
+                yield chunk, old
+            elif chunk and (stored := self._compare_with_file(chunk, descriptor, position)):
+                yield chunk, stored
+            position += _archive_bytes(old)
+
+    def _link(self, path: Path, compared: os.stat_result, number: int) -> bool:
+        """Link a file into the new checkpoint. Return False if it was replaced since the comparison."""
+        link = self._staged / data_file(self._rank, number)
+        os.link(path, link)
+        return os.path.samestat(compared, link.stat())
+
+    def _compare_with_file(self, chunk: Chunk, descriptor: int, position: int) -> Chunk | None:
+        """Return the chunk with its location, if writing it at ``position`` would not change the file."""
         file = _Comparison(descriptor, position)
         pieces = takewhile(lambda _: file.is_equal, self._read(chunk))
         location = write_tensor(cast(BinaryIO, file), chunk, pieces)
@@ -164,9 +174,14 @@ def _is_untouched(path: Path, chunks: Sequence[Chunk], index: Path) -> bool:
     """Return whether a file has the size of its chunks, and is not newer than the index that lists them."""
     with suppress(OSError):
         status = path.stat()
-        has_size = status.st_size == sum(chunk.record[1] for chunk in chunks)
+        has_size = status.st_size == sum(map(_archive_bytes, chunks))
         return has_size and status.st_mtime_ns <= index.stat().st_mtime_ns
     return False
+
+
+def _archive_bytes(chunk: Chunk) -> int:
+    _, length = chunk.record
+    return length
 
 
 def _number_of(chunks: Sequence[Chunk]) -> int:

@@ -174,7 +174,7 @@ def test_the_launcher_completes_the_last_checkpoint_of_a_finished_job(tmp_path, 
     ):
         trainer.announce_directory(tmp_path)
         trainer.announce_finish(1)
-        until(lambda: launcher._writer._finished_steps)
+        until(lambda: launcher._writer.endings._finished_steps)
         assert directory.lacks_dcp_files(1)
     assert not directory.lacks_dcp_files(1)
 

@@ -11,10 +11,9 @@ from collections.abc import Callable
 from functools import cache
 from uuid import uuid4
 
-from procguard.snapshots import retention
+from procguard.snapshots import outlier_runs, retention
 from procguard.snapshots.directory.reading import DirectoryReader
 from procguard.snapshots.layouts import STAGED, STAGING, CommitLayout
-from procguard.snapshots.outlier_runs import latest_run
 
 _log = logging.getLogger(__name__)
 
@@ -50,31 +49,43 @@ class PruningDirectory(DirectoryReader):
     def remove_staged(self, before_step: int, prefix: str = "") -> None:
         """Delete leftover staging files of steps before ``before_step``.
 
-        Each file's name contains the ID of the snapshot that was being written. If the ID starts with
-        ``prefix``, the file is deleted immediately. Any other file is deleted once it has been unchanged for
-        ``ABANDONED_AFTER_S``.
+        By default, all of them are deleted. With ``prefix``, the files of a snapshot whose ID starts
+        differently stay until they have been unchanged for ``ABANDONED_AFTER_S``.
         """
         self._layout.remove_staged(
             lambda step, name, is_old: step < before_step and (is_old or name.startswith(prefix))
         )
 
     def remove_sessions(self, is_dead: Callable[[str], bool]) -> None:
-        """Delete the staging files of all steps for which ``is_dead(name)``."""
+        """Delete the staging files of workers that have exited, whatever their step.
+
+        ``is_dead`` gets a name that begins with a *session*, the ID of one start of one replica's workers.
+        """
         self._layout.remove_staged(lambda step, name, is_old: is_dead(name))
 
     def _prune(self, published: int, keep: int) -> None:
         """Delete the checkpoints and staging files that the step ``published`` has made unnecessary."""
         steps = self.steps()
-        later = [step for step in steps if step > published]
-        if isinstance(self._layout, CommitLayout) and any(
-            self._is_own(later_step, published) for later_step in later
-        ):
-            # The writer of the later step may have deleted these files just before they were committed.
+        if self._was_overtaken(published, steps):
             self._layout.delete(published)
         else:
-            # Gradient outliers may have harmed the weights, so keep a checkpoint from before they began.
-            # ``merits`` has the other reasons to keep an old checkpoint.
-            first_outlier, _ = latest_run(self.storage) or (-1, -1)
-            for step in retention.expired(steps[len(later) :], keep, cache(self.merits), first_outlier):
-                self._layout.delete(step)
-        self.remove_staged(published + 1)
+            self._delete_expired([step for step in steps if step <= published], keep)
+        self.remove_staged(before_step=published + 1)
+
+    def _was_overtaken(self, published: int, steps: list[int]) -> bool:
+        """Return whether the checkpoint that was just published in a bucket may have lost its files.
+
+        Replica A uploads step 10. Replica B publishes step 12, and deletes A's files as leftovers. A's commit
+        still succeeds, because it only creates an object. On a file system, its rename would fail.
+        """
+        return isinstance(self._layout, CommitLayout) and any(
+            self._is_from_this_run(step, published) for step in steps if step > published
+        )
+
+    def _delete_expired(self, newest_first: list[int], keep: int) -> None:
+        """Keep the ``keep`` newest steps, those due to ``keep_every``, and the last with finite weights."""
+        # Gradient outliers may have harmed the weights, so also keep a checkpoint from before they began.
+        first_outlier, _ = outlier_runs.latest_run(self.storage) or (-1, -1)
+        reasons_to_keep = cache(self.merits)
+        for step in retention.expired(newest_first, keep, reasons_to_keep, trusted_until=first_outlier):
+            self._layout.delete(step)

@@ -1,8 +1,11 @@
 """Publishes a checkpoint once all of its parts are staged.
 
-Each rank's *part* is first written to a staging place. The writer that finds all parts there checks that they
-cover every tensor, adds the manifest, commits the checkpoint atomically, and deletes expired ones. Several
-writers may do this concurrently, so each accepts that another has published the step first.
+Say that two ranks save step 100. Each calls ``write`` with its *part*. Rank 0 stages its files first, finds
+rank 1's missing, and returns False. Rank 1 finds both. It checks that they cover every tensor, adds the
+manifest, commits the checkpoint atomically, and deletes expired ones.
+
+Another replica may save step 100 concurrently, under another snapshot ID (``part.snapshot``). The first
+commit wins, so a writer repeatedly checks with ``has_step_or_later`` whether this job has saved the step.
 
 The base classes stage and prune. ``_layout`` commits by a rename on a file system, and by creating one object
 in a bucket (``CommitLayout``). A part's *index* lists its tensors. *DCP's files* are the metadata that only
@@ -63,7 +66,8 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
     """The checkpoints of one job, on a file system or in a bucket. Methods raise ``OSError``.
 
     Attributes:
-        job: the running job. If it is set, a checkpoint that was copied in does not count as a save.
+        job: the running job. If it is set, ``has_step_or_later`` counts only its checkpoints. Otherwise,
+            copying another job's step 5000 here would keep a job at step 100 from saving.
     """
 
     _reported_step = -1
@@ -102,12 +106,14 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
         A writer that lost a race in a bucket may have added files after the winner cleaned up.
         """
         staged = self._layout.staged(part.step, part.snapshot)
-        if isinstance(self._layout, CommitLayout) and not (
-            part.step in self.steps() and self.place_of(part.step) == staged
-        ):
-            # ``remove_staged`` finds the files through the marker that ``begin`` writes.
+        if not isinstance(self._layout, CommitLayout):
+            return
+        has_won = part.step in self.steps() and self.place_of(part.step) == staged
+        if not has_won:
+            # ``remove_staged`` finds files through their marker, which the winner may have deleted.
+            # ``begin`` writes it again.
             self._layout.begin(part.step, part.snapshot)
-            self.remove_staged(part.step + 1)
+            self.remove_staged(before_step=part.step + 1)
 
     def publish(
         self,
@@ -135,12 +141,7 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
         finally:
             self._layout.end_progress(part.step, part.snapshot)
         steps = self.steps()
-        # A *milestone* is kept in addition to the ``keep`` newest checkpoints. ``merits`` reads an existing
-        # checkpoint's reasons to be kept.
-        manifest.is_milestone = retention.is_milestone(part.step, part.keep_every, steps, self.merits)
-        if retention.is_timed_milestone(manifest.time, part.keep_every_s, steps, self.merits):
-            manifest.is_milestone = True
-        manifest.number = 1 + next((self.number_of(step) for step in steps if step < part.step), 0)
+        self._place_in_history(manifest, part, steps)
         with self._layout.new_file(part.step, part.snapshot, MANIFEST) as file:
             file.write(encode_manifest(manifest))
         # ``steps`` lists all checkpoints, newest first. ``has_step_or_later`` counts only this job's.
@@ -151,6 +152,16 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
         self._layout.commit(part.step, part.snapshot)
         self._prune(part.step, keep)
         return True
+
+    def _place_in_history(self, manifest: Manifest, part: Part, steps: list[int]) -> None:
+        """Set the checkpoint's serial number, and whether ``keep_every`` makes it a permanent *milestone*.
+
+        Both depend on the manifests of the existing ``steps``, which ``merits`` and ``number_of`` read.
+        """
+        manifest.is_milestone = retention.is_milestone(part.step, part.keep_every, steps, self.merits)
+        if retention.is_timed_milestone(manifest.time, part.keep_every_s, steps, self.merits):
+            manifest.is_milestone = True
+        manifest.number = 1 + next((self.number_of(step) for step in steps if step < part.step), 0)
 
     def _prepare_commit(self, part: Part, ranks: list[int], on_progress: Callable[[], None]) -> Manifest:
         """Check the staged parts, add DCP's files unless they are large, and return the manifest."""
@@ -164,34 +175,15 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
             progress()
             return decode_index(self._index(staged, rank))
 
-        by_rank = {}
-        non_finite = set[str]()
-        sizes = {entry.name: entry.size for entry in self.storage.entries(staged, "procguard-")}
-
-        def tail_of(rank: int) -> bytes:
-            start = max(0, sizes.get(index_file(rank), 0) - summaries.TAIL_BYTES)
-            return self.storage.read_range(f"{staged}/{index_file(rank)}", start, summaries.TAIL_BYTES)
-
-        with as_damage():
-            for rank, tail in zip(ranks, map_concurrently(tail_of, ranks, _CONCURRENT_READS), strict=True):
-                progress()
-                by_rank[rank] = summaries.summary_in(tail) or self._summarize(staged, rank)
-                if by_rank[rank].has_non_finite:
-                    content = self._index(staged, rank)
-                    non_finite.update(msgspec.json.decode(content, type=resolved(_NonFinite)).non_finite)
+        by_rank, non_finite = self._read_summaries(staged, ranks, progress)
         # The short summaries at the ends of the indexes usually prove the coverage. Only otherwise are all
         # indexes decoded.
         if not summaries.proves_complete(by_rank, part_of) and (
             key := missing_tensor([*map(part_of, ranks)])
         ):
             raise CheckpointError(f"the ranks hold only part of {key!r}; give all ranks the same state keys")
-        # A mask may always be infinite, so warn only if the previous checkpoint had fewer such tensors.
-        if non_finite and len(non_finite) > sum(
-            self.merits(newest).non_finite for newest in self.steps()[:1]
-        ):
-            _log.warning(
-                "The model has NaN or infinite values at step %d, such as in %r", part.step, min(non_finite)
-            )
+        if non_finite:
+            self._warn_of_non_finite(part.step, non_finite)
         is_large = (
             sum(summary.tensors + summary.values for summary in by_rank.values()) > INLINE_ENTRIES_MAX
             or max(summary.values for summary in by_rank.values()) > INLINE_VALUES_MAX
@@ -208,6 +200,34 @@ class CheckpointDirectory(StagingDirectory, PruningDirectory):
             files=files,
             defers_dcp=is_large,
         )
+
+    def _read_summaries(
+        self, staged: str, ranks: list[int], progress: Callable[[], None]
+    ) -> tuple[dict[int, summaries.PartSummary], set[str]]:
+        """Return the summary at the end of each rank's index, and the keys of all non-finite tensors."""
+        by_rank = {}
+        non_finite = set[str]()
+        sizes = {entry.name: entry.size for entry in self.storage.entries(staged, "procguard-")}
+
+        def tail_of(rank: int) -> bytes:
+            start = max(0, sizes.get(index_file(rank), 0) - summaries.TAIL_BYTES)
+            return self.storage.read_range(f"{staged}/{index_file(rank)}", start, summaries.TAIL_BYTES)
+
+        with as_damage():
+            for rank, tail in zip(ranks, map_concurrently(tail_of, ranks, _CONCURRENT_READS), strict=True):
+                progress()
+                by_rank[rank] = summaries.summary_in(tail) or self._summarize(staged, rank)
+                if by_rank[rank].has_non_finite:
+                    content = self._index(staged, rank)
+                    non_finite.update(msgspec.json.decode(content, type=resolved(_NonFinite)).non_finite)
+        return by_rank, non_finite
+
+    def _warn_of_non_finite(self, step: int, keys: set[str]) -> None:
+        """Warn only if the previous checkpoint had fewer such tensors, since a mask may always hold -inf."""
+        steps = self.steps()
+        previous_count = self.merits(steps[0]).non_finite if steps else 0
+        if len(keys) > previous_count:
+            _log.warning("The model has NaN or infinite values at step %d, such as in %r", step, min(keys))
 
     def _summarize(self, staged: str, rank: int) -> summaries.PartSummary:
         content = self._index(staged, rank)

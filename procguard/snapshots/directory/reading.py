@@ -96,15 +96,18 @@ class DirectoryReader:
 
     def saved_step(self, least: int) -> int | None:
         """Return the newest step that ``job`` has published, unless it is before ``least``."""
-        return next((step for step in self.steps() if step >= least and self._is_own(step, least)), None)
+        return next(
+            (step for step in self.steps() if step >= least and self._is_from_this_run(step, least)), None
+        )
 
-    def _is_own(self, step: int, least: int) -> bool:
+    def _is_from_this_run(self, step: int, least: int) -> bool:
         """Return whether this run of ``job``, now at step ``least``, wrote the checkpoint of ``step``."""
         if self.job is None:
             return True
         with suppress(Damaged, UsageError):
             manifest = self._manifest(self.place_of(step))
-            # The replica would have resumed from a later step that had been there when it started.
+            # A later step that predates this replica's start must have been copied in since. Had it been
+            # here then, the replica would have resumed from it.
             is_earlier_run = step > least and manifest.time < self.job.since
             return manifest.job is not None and manifest.job.is_same(self.job) and not is_earlier_run
         return False
@@ -177,7 +180,7 @@ class DirectoryReader:
         return 0
 
     def can_record_end(self, step: int) -> bool:
-        """Return whether the checkpoint's release marks finished jobs. The same release added ``files``."""
+        """Return whether the ProcGuard version that wrote a step marks finished jobs. It added ``files``."""
         manifest = self._manifest(self.place_of(step))
         return bool(manifest.files) or manifest.defers_dcp
 

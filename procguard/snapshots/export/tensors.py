@@ -44,7 +44,7 @@ class Tensor(NamedTuple):
     flat_start: int | None = None
     """If set, the chunks are an engine's consecutive flat shards, and the tensor begins at this element."""
     mask: Tensor | None = None
-    """If set, a tensor of zeros and ones with the same shape, by which this one is multiplied."""
+    """If set, floating-point zeros and ones of the same shape, by which ``read_tensor`` multiplies."""
 
     @property
     def item_bytes(self) -> int:
@@ -61,7 +61,7 @@ class Tensor(NamedTuple):
 
     @property
     def content(self) -> object:
-        """A value that is equal for tensors with the same stored bytes, without reading them."""
+        """A value that is equal for tensors with the same stored bytes, before any ``mask``. No I/O."""
         return (
             self.dtype,
             self.shape,

@@ -97,8 +97,8 @@ class Pace:
         # A copy cannot cost more than it lasts, so short copies need no quiet steps.
         if not copies or median_low(copy.copy_s for copy in copies) <= budget_s:
             return True
-        # While copies fit into a step, neither measuring nor noise may make the mirrors much older. Longer
-        # copies are worth less, so doubts about their cost are settled in favor of training.
+        # Copies that fit into one step keep the mirrors fresh, so skip only one in ``REMEASURE_EVERY`` to
+        # measure, and subtract the noise from their cost. For longer ones, always measure, and add the noise.
         fits = median_low(copy.steps for copy in copies) == 1
         interval = REMEASURE_EVERY if fits and len(self._quiet) >= QUIET_STEPS_MIN else 1
         # Skip a copy, to measure a quiet step.

@@ -1,13 +1,21 @@
 """The snapshot server, in which the launcher keeps a node's snapshots when its workers crash.
 
-It accepts the workers' connections, and passes their requests to the ``store``, which owns the shared memory,
-and to the ``writer``, which saves it to disk.
+It passes requests to the ``store``, which owns the shared memory, and to the ``writer``, which saves it to
+disk. A job that crashes once goes like this:
+
+1. The launcher calls ``begin_attempt``, and starts the workers with ``environment``.
+2. A worker connects, names its checkpoint directory, and gets the *slots* (shared memory buffers) of the
+   node's ranks. They write snapshots there directly, and send only short updates (see ``messages``).
+3. A worker crashes. The launcher calls ``before_workers_stop``, and restarts from point 1. The new workers
+   get the same slots, and resume from them. That needs no disk, unless the restart is delayed
+   (``save_between_attempts``), a node is missing (``save``), or a spare replaces this one (``hand_over``).
+4. At the end, ``before_workers_stop(is_final=True)`` or ``before_leaving`` begins the final write, and
+   ``close`` waits for it.
+
+A script can run several *trainings*, each with its own directory. The launcher counts their steps together.
 
 A malformed message or a bug is logged, and never affects the snapshots that the server holds. If it prevents
 the reply to a ``Request``, the server closes the connection, so that the worker fails instead of waiting.
-
-``messages`` describes the protocol and each field. A script can run several *trainings*, each with its own
-directory, and the launcher counts their steps together.
 """
 
 from __future__ import annotations
@@ -52,7 +60,7 @@ class SnapshotServer:
         versions: those of the workers' Python and frameworks, by name.
         has_begun_resume: becomes True when a worker asks for its snapshots. The launcher resets it.
         has_request: whether a worker has named its directory since ``begin_attempt``.
-        nan_gradients: by rank, what the workers have sent under that name since ``begin_attempt``.
+        nan_gradients: if a repeated step has made the weights NaN again, whether each rank's gradients were.
         on_restart_request: gets a worker's reason, on another thread. ``answer_restart`` must follow.
     """
 
@@ -129,15 +137,15 @@ class SnapshotServer:
         return self._has_resumed or self._store.has_saved(has_stepped=has_stepped)
 
     def begin_attempt(self, *, has_buffers: bool, retries_nan: bool) -> None:
-        """Set what the next workers are told. See ``Greeting``."""
+        """Set whether the next workers may keep snapshots, and may restart again if a NaN returns."""
         self._greeting = replace(self._greeting, has_buffers=has_buffers, retries_nan=retries_nan)
         self.has_request = False
         self.nan_gradients = {}
 
     def set_trust(self, *, is_trusted: bool) -> bool:
-        """Decide whether to keep using a snapshot that was loaded, but led to no step. Return if one was.
+        """Set whether to load a snapshot again from which the last attempt resumed without completing a step.
 
-        Call it only while no workers run.
+        Returns whether there is such a snapshot. Call it only while no workers run.
         """
         return self._store.set_trust(is_trusted=is_trusted)
 
@@ -177,7 +185,7 @@ class SnapshotServer:
 
     def record_success(self) -> None:
         """Call before ``close`` if all workers of the job have exited with 0."""
-        self._writer.record_success()
+        self._writer.endings.record_success()
 
     def hand_over(self) -> None:
         """Call before the job continues without this node, which keeps running. See ``SnapshotWriter``."""
@@ -236,6 +244,12 @@ class SnapshotServer:
         self._connections.discard(connection)
 
     def _serve_request(self, connection: socket.socket, request: Request) -> None:
+        """Serve one of three kinds of connection, until it closes.
+
+        - ``mirrors=True`` controls the copying of snapshots to another node's memory.
+        - ``ranks=0`` only announces the directory.
+        - ``ranks=8`` asks for the slots of 8 local ranks, which new workers do in order to resume.
+        """
         self.has_request = True
         self._report_directory(request.directory)
         self.versions = request.versions or self.versions
@@ -248,18 +262,17 @@ class SnapshotServer:
             with logging_bugs():
                 self._save_abandoned_directories(path)
         mirror_service = self._store.mirror_service(path, self.save)
-        # A worker opens a separate connection for mirroring, which gets no slots.
         if request.mirrors:
             mirror_service.serve_trainer(connection)
             return
-        if request.ranks:  # the new workers resume, which writes whatever is still needed
+        if request.ranks:
             self.has_begun_resume = True
             self.is_checkpoint_failing = False
             if self._peaks is not None:
                 self._peaks.expect_growth()
             # The nodes of the previous attempt stop watching each other. Their mirrors remain.
             mirror_service.end_session()
-            self._writer.cancel_save()
+            self._writer.cancel_save()  # the resume writes whatever is still needed
         slots_by_rank = self._store.slots_for(path, request.ranks or 0)
         self._connections.add(connection)
         # The workers write their snapshots directly to these descriptors, without further messages.
@@ -297,9 +310,9 @@ class SnapshotServer:
         elif update.earlier is not None:
             self._store.record_earlier_steps(path, update.earlier)
         elif update.finished is not None:
-            self._writer.record_finish(path, update.finished)
+            self._writer.endings.record_finish(path, update.finished)
         elif update.left_early:
-            self._writer.record_early_exit(path)
+            self._writer.endings.record_early_exit(path)
         else:
             self._record_status(update)
 

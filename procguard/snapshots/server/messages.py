@@ -100,7 +100,7 @@ class ServerUpdate(Struct, frozen=True, omit_defaults=True):
     restart: bool = False
     """The next SIGTERM is for a restart, not a preemption."""
     obstacle: str | None = None
-    """Why a requested restart is not allowed. If it is empty, the worker that asked exits."""
+    """Why a requested restart is denied. "" allows it, so the worker exits. None in any other message."""
 
 
 def send(connection: socket.socket, message: Struct) -> None:

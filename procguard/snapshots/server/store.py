@@ -2,6 +2,15 @@
 
 It is part of the launcher's snapshot server. Each local rank has ``SLOTS_PER_RANK`` buffers, called *slots*.
 A slot is *sealed* once it holds a complete snapshot. A *mirror* is a copy of another node's snapshot.
+
+Memory is freed when the script leaves a directory behind. Say that it names its directory after the time:
+
+1. The workers get ``slots_for("run-0900")``, which is then *in use*.
+2. They crash. After ``record_restart``, no directory is in use.
+3. The new workers name "run-0905", which ``is_new``. ``take_abandoned`` returns "run-0900", now *abandoned*.
+4. ``SnapshotWriter`` saves its snapshot, and calls ``release_if_unused``.
+
+``retire`` replaces points 2 and 3 if a running script reports that it has moved on to its next training.
 """
 
 from __future__ import annotations
@@ -45,6 +54,7 @@ class SnapshotStore:
         return tuple(self._slots)
 
     def is_new(self, path: Location) -> bool:
+        """Return whether no worker has named a directory yet. Each request creates its mirror service."""
         return path not in self._mirrors
 
     def slots_for(self, path: Location, ranks: int) -> list[list[Slot]]:
@@ -100,7 +110,10 @@ class SnapshotStore:
 
     @property
     def training(self) -> Training | None:
-        """The training whose directory the workers have named last. It remains after ``close``."""
+        """The training whose directory was added last. It remains after ``close``.
+
+        It does not change while a restarted script passes through its earlier trainings again.
+        """
         return (
             None if self._latest is None else Training(self._latest, self._earlier_steps.get(self._latest, 0))
         )
@@ -108,10 +121,12 @@ class SnapshotStore:
     @property
     def mirrored_step(self) -> int | None:
         """The step of the mirrors that this node holds for the latest training, as the launcher counts."""
-        for path, service in tuple(self._mirrors.items())[-1:]:
-            if (step := service.store.step) is not None:
-                return self._earlier_steps.get(path, 0) + step
-        return None
+        services = tuple(self._mirrors.items())  # in the order in which the directories were added
+        if not services:
+            return None
+        path, service = services[-1]
+        step = service.store.step
+        return None if step is None else self._earlier_steps.get(path, 0) + step
 
     @property
     def next_buffer_bytes(self) -> int:
@@ -121,12 +136,19 @@ class SnapshotStore:
         return sum(max(sizes[at : at + SLOTS_PER_RANK]) for at in range(0, len(sizes), SLOTS_PER_RANK))
 
     def has_saved(self, *, has_stepped: bool) -> bool:
-        """Return whether a restart would resume. After a step, the state may be on disk instead."""
+        """Return whether a restart would resume.
+
+        Workers that have slots and have completed a step are assumed to have saved, even if the slots are
+        empty. For example, a job that is short of memory saves only to disk.
+        """
         with self._lock:
             return any(has_stepped or snapshots_in(slots) for slots in self._slots.values() if slots)
 
     def set_trust(self, *, is_trusted: bool) -> bool:
-        """Decide whether to keep using a snapshot that was loaded, but led to no step. Return if one was."""
+        """Set whether to load a snapshot again from which the last attempt resumed without completing a step.
+
+        Returns whether there is such a snapshot. Call it only while no workers run.
+        """
         with self._lock:
             # ``resumes`` counts the loads since the last step. At ``RESUMES_MAX``, a resume prefers older
             # state.

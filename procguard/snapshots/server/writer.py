@@ -1,13 +1,23 @@
 """Writes the snapshots of a node to disk, when its workers cannot. All writes run on background threads.
 
-The launcher does so when training is blocked, a node is lost or leaves, or the launcher exits. A checkpoint
-needs every rank's *part* of one step, so each node stages its own parts, and the last one publishes them. A
-lost node's parts come from its *mirror*, the copy that another node holds. A ``Handover`` marker makes
-resuming nodes wait for a write in progress.
+A checkpoint needs every rank's *part* of one step. Each node stages its own parts, and the last one publishes
+them. Say that nodes A and B are at step 12, and A holds a *mirror* (a copy) of B's parts of step 10:
 
-Lists of snapshots have the newest first. A snapshot's ``name`` is the same on all nodes, and begins with its
-*session*, which identifies one start of one replica's workers. ``Snapshot.write`` and its variants return
-whether the whole checkpoint now exists. ``check_owner`` raises if another running job uses the directory.
+- If the job is stopped, both write step 12. Each first creates a ``Handover`` marker, a file that makes a
+  resuming node wait for the write.
+- If B is lost, A writes step 10, from its own parts and the mirror. The job can then take step 10 directly
+  from memory, which a resume does only if the disk has nothing newer.
+
+``SnapshotServer`` starts a write in these situations::
+
+    save()                  training is blocked           first waits while other replicas write
+    save(lost)              a node is lost                writes the mirrored step, immediately
+    save_between_attempts   a pause before a restart      writes immediately, and may free the memory
+    save_and_release        the script left a directory   writes that directory, and frees its memory
+    hand_over               a spare replaces this node    writes this node's parts, and waits for no others
+    begin_final_write       the launcher exits            first waits for the workers to exit
+
+Lists of snapshots have the newest first. ``check_owner`` raises if another running job uses the directory.
 """
 
 from __future__ import annotations
@@ -23,9 +33,9 @@ from functools import partial
 from procguard.errors import CheckpointError, ProcGuardError
 from procguard.snapshots.activity import WriterActivity
 from procguard.snapshots.directory import CheckpointDirectory
-from procguard.snapshots.finished import ENDED_FILE
 from procguard.snapshots.handover import STALL_S, Handover
 from procguard.snapshots.owners import check_owner
+from procguard.snapshots.server.endings import Endings
 from procguard.snapshots.server.store import SnapshotStore
 from procguard.snapshots.server.worker_writes import WorkerWrites
 from procguard.snapshots.slots import Overwritten, Snapshot
@@ -49,9 +59,10 @@ class _Canceled(CheckpointError):
 
 
 class SnapshotWriter:
-    """Saves the newest snapshot on ``save``, ``hand_over``, ``save_and_release`` and ``begin_final_write``.
+    """Runs the writes of one node, each on its own thread.
 
     Attributes:
+        endings: how the script's trainings have ended, which the final write records on disk.
         relaunch_step: after ``close``, the newest checkpoint's step (or 0) if a newer snapshot was not saved.
         saved_mirror_step: the store's ``mirrored_step`` when a mirrored snapshot was last found on disk.
     """
@@ -63,16 +74,15 @@ class SnapshotWriter:
         self.saved_mirror_step: int | None = None
         self._lock = threading.Lock()
         self._threads: list[threading.Thread] = []
-        """The threads that may still read the slots, including those whose write was canceled."""
+        """The threads that may still read the snapshots' memory, including those whose write was canceled."""
         self._final_thread: threading.Thread | None = None
         self._cancel_event: threading.Event | None = None
         """Cancels the write that ``save`` has started."""
         self._lost_ranks: set[int] = set()
-        self._finished_steps: dict[Location, int] = {}
         self._announced = threading.Event()
         self._closing = threading.Event()
         self._progress_at = 0.0
-        self._unconfirmed_ends: set[Location] = set()
+        self.endings = Endings()
 
     # --- while the launcher runs --------------------------------------------------------------------
 
@@ -80,9 +90,8 @@ class SnapshotWriter:
         """Start writing the newest snapshot, because training cannot continue. Does not block.
 
         Args:
-            lost: the ranks of nodes that the job has lost, which may include this one. If there are mirrors,
-                their step is written instead. It is the one that the survivors can complete, and a newer
-                checkpoint would keep the job from resuming from memory.
+            lost: the ranks of nodes that the job has lost. They are this node's own if the job has continued
+                without it.
         """
         with self._lock:
             self._lost_ranks.update(lost)
@@ -90,56 +99,6 @@ class SnapshotWriter:
                 canceled = threading.Event()
                 self._cancel_event = canceled
                 self._start(self._save, canceled, bool(lost))
-
-    def save_between_attempts(self, *, frees_memory: bool) -> None:
-        """Like ``save``, but without a delay. With ``frees_memory``, free the snapshots that are on disk."""
-        self.cancel_save(keep_lost=True)
-        self._record_progress()
-        with self._lock:
-            canceled = threading.Event()
-            self._cancel_event = canceled
-            self._start(self._save_between_attempts, canceled, frees_memory)
-
-    @property
-    def is_saving(self) -> bool:
-        """Whether ``save_between_attempts`` has neither finished nor stalled."""
-        return self._cancel_event is not None and time.monotonic() - self._progress_at < STALL_S
-
-    def cancel_save(self, *, keep_lost: bool = False) -> None:
-        """Stop the write that ``save`` has started, and forget the lost ranks unless ``keep_lost``."""
-        with self._lock:
-            if self._cancel_event is not None:
-                self._cancel_event.set()
-            self._cancel_event = None
-            if not keep_lost:
-                self._lost_ranks = set()
-
-    def save_and_release(self, path: Location) -> None:
-        """Start writing the snapshot of a directory that is no longer used, and then free its memory."""
-        with self._lock:
-            self._start(self._save_and_release, path)
-
-    def hand_over(self) -> None:
-        """Write this node's parts, which the next workers complete. Blocks until they would wait for them."""
-        with self._lock:
-            self._start(self._hand_over)
-            thread = self._threads[-1]
-        thread.join(ANNOUNCE_TIMEOUT_S)  # the marker covers a longer write
-
-    def record_finish(self, path: Location, step: int) -> None:
-        """Have the final write make the checkpoint of ``step`` readable by ``dcp.load``."""
-        self._finished_steps[path] = step
-
-    def record_early_exit(self, path: Location) -> None:
-        """Have the final write delete ``ENDED_FILE``, unless ``record_success`` follows.
-
-        Rank 0 writes that file when the script has run to its end after stopping early. The record is valid
-        only if all other ranks succeed too.
-        """
-        self._unconfirmed_ends.add(path)
-
-    def record_success(self) -> None:
-        self._unconfirmed_ends.clear()
 
     def _save(self, canceled: threading.Event, is_node_lost: bool) -> None:
         def check_canceled() -> None:
@@ -151,8 +110,19 @@ class SnapshotWriter:
                 if is_node_lost and (mirrored := self._with_mirrors(directory.path)):
                     self._write_mirrored(directory, mirrored, check_canceled)
                 else:
-                    self._write_newest(directory, Handover(directory), check_canceled, defers=True)
+                    self._write_newest(
+                        directory, Handover(directory), check_canceled, yields_to_replicas=True
+                    )
         self._end_save(canceled)
+
+    def save_between_attempts(self, *, frees_memory: bool) -> None:
+        """Like ``save``, but without a delay. With ``frees_memory``, free the snapshots that are on disk."""
+        self.cancel_save(keep_lost=True)
+        self._record_progress()
+        with self._lock:
+            canceled = threading.Event()
+            self._cancel_event = canceled
+            self._start(self._save_between_attempts, canceled, frees_memory)
 
     def _save_between_attempts(self, canceled: threading.Event, frees_memory: bool) -> None:
         def on_progress() -> None:
@@ -173,6 +143,42 @@ class SnapshotWriter:
             if self._cancel_event is canceled:
                 self._cancel_event = None
 
+    @property
+    def is_saving(self) -> bool:
+        """Whether ``save_between_attempts`` has neither finished nor stalled."""
+        return self._cancel_event is not None and time.monotonic() - self._progress_at < STALL_S
+
+    def cancel_save(self, *, keep_lost: bool = False) -> None:
+        """Stop the write that ``save`` has started, and forget the lost ranks unless ``keep_lost``."""
+        with self._lock:
+            if self._cancel_event is not None:
+                self._cancel_event.set()
+            self._cancel_event = None
+            if not keep_lost:
+                self._lost_ranks = set()
+
+    def save_and_release(self, path: Location) -> None:
+        """Start writing the snapshot of a directory that is no longer used, and then free its memory."""
+        with self._lock:
+            self._start(self._save_and_release, path)
+
+    def _save_and_release(self, path: Location) -> None:
+        directory = CheckpointDirectory(path)
+        self._write_newest(directory, Handover(directory), self._record_progress)
+        with suppress(OSError):
+            if not self._unsaved(directory) and not self._closing.is_set():
+                self._store.release_if_unused(path)
+
+    def hand_over(self) -> None:
+        """Stage this node's parts, to which the job's next workers add those of the other nodes.
+
+        Blocks until the write ends, or for ``ANNOUNCE_TIMEOUT_S``. After that, the marker makes them wait.
+        """
+        with self._lock:
+            self._start(self._hand_over)
+            thread = self._threads[-1]
+        thread.join(ANNOUNCE_TIMEOUT_S)
+
     def _hand_over(self) -> None:
         for directory in self._directories():
             with closing(Handover(directory)) as handover, _reporting_errors(directory):
@@ -182,13 +188,6 @@ class SnapshotWriter:
                 for snapshot in snapshots:  # another node may not have reached the newest step
                     if not directory.has_step_or_later(snapshot.step):
                         snapshot.write(directory, handover.record_progress)
-
-    def _save_and_release(self, path: Location) -> None:
-        directory = CheckpointDirectory(path)
-        self._write_newest(directory, Handover(directory), self._record_progress)
-        with suppress(OSError):
-            if not self._unsaved(directory) and not self._closing.is_set():
-                self._store.release_if_unused(path)
 
     # --- when the launcher exits --------------------------------------------------------------------
 
@@ -224,14 +223,7 @@ class SnapshotWriter:
         longer than ``GRACE_S``, for example because a worker is hung, it writes early and again on ``close``.
         The early write yields to workers that are writing, because both share the disk's bandwidth.
         """
-        handovers: dict[Location, Handover] = {}
-        for directory in self._directories():
-            with logging_bugs(), suppress(OSError):  # the write reports a failing disk
-                handover = Handover(directory)
-                handovers[directory.path] = handover
-                if snapshots := self._unsaved(directory):
-                    handover.announce(snapshots[0])
-        self._announced.set()
+        handovers = self._announce_all()
         is_last = self._closing.wait(GRACE_S)
         while True:
             for directory in self._directories():
@@ -247,11 +239,18 @@ class SnapshotWriter:
             with logging_bugs(), suppress(OSError):
                 if self._unsaved(directory):
                     self.relaunch_step = max(directory.steps(), default=0)
-        for path in tuple(self._unconfirmed_ends):
-            with suppress(OSError):
-                CheckpointDirectory(path).storage.delete(ENDED_FILE)
-        for path, step in tuple(self._finished_steps.items()):
-            self._add_dcp_metadata(CheckpointDirectory(path), step)
+        self.endings.write(self._record_progress)
+
+    def _announce_all(self) -> dict[Location, Handover]:
+        handovers: dict[Location, Handover] = {}
+        for directory in self._directories():
+            with logging_bugs(), suppress(OSError):  # the write reports a failing disk
+                handover = Handover(directory)
+                handovers[directory.path] = handover
+                if snapshots := self._unsaved(directory):
+                    handover.announce(snapshots[0])
+        self._announced.set()
+        return handovers
 
     def _yield_to_workers(self, handover: Handover) -> None:
         """Block while this node's workers report that their own write makes progress."""
@@ -271,18 +270,6 @@ class SnapshotWriter:
                     handover.record_progress()
                     activity.pause()
 
-    def _add_dcp_metadata(self, directory: CheckpointDirectory, step: int) -> None:
-        try:
-            if step in directory.steps() and directory.lacks_dcp_files(step):
-                _log.warning("Adding the metadata for dcp.load to %s", directory.dir_of(step))
-                directory.complete(step, lambda *_: self._record_progress())
-        except (OSError, ProcGuardError) as error:
-            _log.warning(
-                "Could not add the metadata for dcp.load: %s. Run: procguard checkpoints complete %s",
-                error,
-                directory.path,
-            )
-
     # --- writing one directory ----------------------------------------------------------------------
 
     def _write_newest(
@@ -291,9 +278,9 @@ class SnapshotWriter:
         handover: Handover,
         check: Callable[[], None],
         *,
-        defers: bool = False,
+        yields_to_replicas: bool = False,
     ) -> None:
-        """Write the newest snapshot. With ``defers``, first wait while other replicas are writing."""
+        """Write the newest snapshot, unless it is on disk. ``check`` may block the write, or cancel it."""
 
         def on_progress() -> None:
             check()
@@ -303,7 +290,7 @@ class SnapshotWriter:
             if snapshots := self._unsaved(directory):
                 check_owner(directory.path, snapshots[0].metadata.job)
                 handover.announce(snapshots[0])
-                if defers:  # a random delay keeps the replicas from starting together
+                if yields_to_replicas:  # a random delay keeps the replicas from starting together
                     idle_s = OTHER_WRITER_S * (1 + random.SystemRandom().random())
                     _await_writers(directory, idle_s, on_progress, except_for=snapshots[0].session)
                     snapshots = self._unsaved(directory)
@@ -313,9 +300,12 @@ class SnapshotWriter:
     def _write_mirrored(
         self, directory: CheckpointDirectory, snapshots: list[Snapshot], check: Callable[[], None]
     ) -> None:
-        """Write immediately, because some parts have only one copy left. No other replica can be writing."""
+        """Write immediately, because some parts have only one copy left.
+
+        Only a job without replicas has mirrors, so there is no other replica to wait for.
+        """
         mirrored_step = self._store.mirrored_step
-        directory.job = snapshots[0].metadata.part.job
+        directory.job = snapshots[0].metadata.part.job  # see ``_unsaved``
         if not directory.has_step_or_later(snapshots[0].step):
             check_owner(directory.path, snapshots[0].metadata.job)
             self._write_snapshots(directory, snapshots, check)
@@ -325,47 +315,49 @@ class SnapshotWriter:
     def _write_snapshots(
         self, directory: CheckpointDirectory, snapshots: list[Snapshot], on_progress: Callable[[], None]
     ) -> None:
-        """Write ``snapshots``, and prefer a checkpoint with every rank's part to a newer one without."""
-        held = self._store.mirrors(directory.path)
+        """Try to complete a checkpoint from one of ``snapshots``, and log the result."""
         oldest_step = min(snapshot.step for snapshot in snapshots)
-
-        def write_mirror(own: Snapshot) -> bool:
-            return own.name in held and own.write_mirror(held[own.name], directory, on_progress)
-
-        def write_with_lost_node(own: Snapshot) -> bool:
-            """Write this node's parts, and also the mirror if its node is known to be lost.
-
-            Any other node first gets the time to write its own parts.
-            """
-            is_lost = own.name in held and self._lost_ranks.issuperset(held[own.name].by_rank)
-            return own.write(directory, on_progress) or (is_lost and write_mirror(own))
-
-        def is_completed_by_others() -> bool:
-            is_saved = partial(directory.has_step_or_later, oldest_step)
-            _await_writers(directory, GRACE_S, on_progress, is_saved)
-            return is_saved()
-
-        # The last resort, if this node has the whole model. The other ranks' own state, such as their RNG
-        # state, is then lost.
-        def write_alone() -> bool:
-            newest = self._store.snapshots(directory.path)[:1]
-            if not (newest and newest[0].is_whole):
-                return False
-            # With mirrors, another node may only now be writing the missing part.
-            return (bool(held) and is_completed_by_others()) or newest[0].write_alone(directory, on_progress)
-
-        # A checkpoint needs every node's part of the same step, but another node may not have reached the
-        # newest step. Write the snapshots from newest to oldest, until one of them completes a checkpoint.
-        if not (
-            any(map(write_with_lost_node, snapshots))
-            or is_completed_by_others()
-            or any(map(write_mirror, snapshots))
-            or write_alone()
-        ):
+        if not self._complete_checkpoint(directory, snapshots, oldest_step, on_progress):
             _log.warning("Wrote this node's part of step %d to %s", snapshots[0].step, directory.path)
             return
         if (step := directory.saved_step(oldest_step)) is not None:
             _log.warning("Saved the newest snapshot as %s", directory.dir_of(step))
+
+    def _complete_checkpoint(
+        self,
+        directory: CheckpointDirectory,
+        snapshots: list[Snapshot],
+        oldest_step: int,
+        on_progress: Callable[[], None],
+    ) -> bool:
+        """Prefer a checkpoint with every rank's part to a newer one without.
+
+        Like each ``write`` method of ``Snapshot``, return whether a whole checkpoint now exists.
+        """
+        mirrors = self._store.mirrors(directory.path)  # by a snapshot's name, which all nodes share
+        # 1. Write this node's parts, and those of a node that is known to be lost. Continue with the older
+        # snapshots, because another node may not have reached the newest step.
+        for own in snapshots:
+            is_lost = own.name in mirrors and self._lost_ranks.issuperset(mirrors[own.name].by_rank)
+            if own.write(directory, on_progress):
+                return True
+            if is_lost and own.write_mirror(mirrors[own.name], directory, on_progress):
+                return True
+        # 2. Give the other nodes time to write their parts.
+        if _await_checkpoint(directory, oldest_step, on_progress):
+            return True
+        # 3. A node has not done so. Write the mirror that this node holds.
+        for own in snapshots:
+            if own.name in mirrors and own.write_mirror(mirrors[own.name], directory, on_progress):
+                return True
+        # 4. If this node has the whole model, save it without the other ranks' own state, such as RNG state.
+        newest = self._store.snapshots(directory.path)[:1]
+        if not (newest and newest[0].is_whole):
+            return False
+        # The node with the missing mirror may only now have reached its own point 3.
+        if mirrors and _await_checkpoint(directory, oldest_step, on_progress):
+            return True
+        return newest[0].write_alone(directory, on_progress)
 
     def _directories(self) -> list[CheckpointDirectory]:
         return [CheckpointDirectory(path) for path in self._store.paths]
@@ -412,6 +404,13 @@ def _reporting_errors(directory: CheckpointDirectory) -> Iterator[None]:
             _log.error("Could not write the newest snapshot to %s: %s", directory.path, error)
 
 
+def _await_checkpoint(directory: CheckpointDirectory, step: int, on_poll: Callable[[], None]) -> bool:
+    """Wait while other nodes write. Return whether they have published ``step`` or a later one."""
+    is_saved = partial(directory.has_step_or_later, step)
+    _await_writers(directory, GRACE_S, on_poll, is_saved)
+    return is_saved()
+
+
 def _await_writers(
     directory: CheckpointDirectory,
     idle_s: float,
@@ -419,7 +418,10 @@ def _await_writers(
     is_done: Callable[[], bool] = lambda: False,
     except_for: str | None = None,
 ) -> None:
-    """Wait until no staging file has changed for ``idle_s``, ignoring the session ``except_for``."""
+    """Wait until no staging file has changed for ``idle_s``.
+
+    ``except_for`` ignores the files of one *session*, which is one start of one replica's workers.
+    """
     activity = WriterActivity(directory, idle_s, lambda name: not (except_for and except_for in name))
     deadline = time.monotonic() + STALL_S  # replicas that still train may write indefinitely
     while time.monotonic() < deadline and not is_done() and not activity.has_stopped():
