@@ -221,9 +221,9 @@ def test_a_damaged_file_is_not_linked(tmp_path, damage):
 @pytest.mark.parametrize("event", ["nothing", "changed weight", "modified file"])
 def test_a_later_checkpoint_of_a_process_reads_back_only_what_may_have_changed(tmp_path, monkeypatch, event):
     require_tracking()
-    compared, find = set(), shared_files.SharedFiles._find
+    compared, find = set(), shared_files.SharedFiles._compare_with_file
     monkeypatch.setattr(
-        shared_files.SharedFiles, "_find", lambda *each: compared.add(each[1].key) or find(*each)
+        shared_files.SharedFiles, "_compare_with_file", lambda *each: compared.add(each[1].key) or find(*each)
     )
     job = FineTuning(tmp_path, checkpoint_every=1)
     job.model.teacher.weight.data[9, 9] = torch.inf
