@@ -1,12 +1,17 @@
 """A fault-tolerant ``Accelerator``, built on ProcGuard's ``prepare`` function.
 
-It collects the objects that the script prepares, and joins the job once it has a model, an optimizer and a
-loader. The prepared loader then calls ``begin_step`` before each batch, and the prepared optimizer calls
-``commit_step`` before each update. One elected replica writes checkpoints and logs.
+A script's usual lines reach this class as follows::
 
-The other replicas keep each requested write pending until the next commit, so that ``_writer.flush`` can run
-it if the writer has failed. The loader's ``sampler`` assigns each step's batches, and ``has_all_batches``
-means that the script has received the last of them.
+    model, optimizer, loader = accelerator.prepare(...)   # _join, once it has all three
+    for batch in loader:                                  # begin_step, which may _heal from a peer
+        accelerator.backward(loss)                        # hooks average the gradients over the replicas
+        optimizer.step()                                  # commit_step, and no update if that fails
+
+The loader's ``sampler`` assigns each step's batches. Once the script has received the last of them
+(``has_all_batches``), the loader sets ``sync_gradients``.
+
+One elected replica writes checkpoints and logs. The others keep each requested write pending until the next
+commit, so that ``_writer.flush`` can run it if the writer has failed.
 """
 
 from __future__ import annotations
@@ -25,6 +30,7 @@ from torch import nn
 
 from procguard.adapters.accelerate import checkpoints
 from procguard.adapters.accelerate.optimizer import CommittingOptimizer, CommittingScheduler
+from procguard.adapters.accelerate.schedule_counts import guess_schedule_counts
 from procguard.adapters.accelerate.seeding import last_seed, reseed_rank
 from procguard.adapters.accelerate.train_loader import Rates, TrainLoader
 from procguard.adapters.patching import replaced
@@ -32,7 +38,6 @@ from procguard.adapters.torch import ElasticSampler, PreparedModel, TrainingMana
 from procguard.adapters.torch.model.whole_tensors import is_sharded, loading_whole, saving_whole
 from procguard.adapters.torch.replicas.data.generator_order import generator_seed
 from procguard.adapters.torch.replicas.gradients.kept_gradients import KeptGradients
-from procguard.adapters.torch.replicas.loop.guesses import schedule_counts_batches
 from procguard.adapters.torch.replicas.loop.state import loop_of
 from procguard.adapters.torch.replicas.setup.options import SetupOptions
 from procguard.adapters.torch.replicas.trainers.checkpoint_directory import is_complete, resume_from, staged
@@ -69,10 +74,10 @@ class Accelerator(accelerate.Accelerator):
         checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ProcGuard's
             ``prepare`` function. Pass the other checkpoint arguments, such as ``checkpoint_every``, in
             ``manager``.
-        schedule_counts: What the length of an LR schedule counts. "steps" is for a length of
-            ``steps * num_processes``, and advances it ``num_processes`` times per step. "batches" is for a
-            length taken from the unprepared loader, and advances it that often for each replica of the step,
-            or ``replicas`` times that often with ``global_batch_size``. The default is "batches" if
+        schedule_counts: What the length of an LR schedule counts: "steps" for ``steps * num_processes``, or
+            "batches" for a length taken from the unprepared loader. With 3 replicas of 2 ranks, a step
+            advances the schedule 2 times with "steps", and 6 times with "batches". While a replica is
+            missing, those 6 become 4, unless ``global_batch_size`` is set. The default is "batches" if
             ``replicas`` is above 1, the scheduler is prepared before the replica joins the job, and its
             length is unreadable or fits whole epochs of the unprepared loader. Otherwise it is "steps".
         **kwargs: Passed to ``accelerate.Accelerator``.
@@ -161,6 +166,8 @@ class Accelerator(accelerate.Accelerator):
         assert self.manager is not None and self._train_loader is not None
         return self._train_loader
 
+    # --- prepare --------------------------------------------------------------------------------------
+
     def prepare(self, *args: Any, **kwargs: Any) -> Any:
         result = super().prepare(*args, **kwargs)
         for prepared in result if len(args) > 1 else [result]:
@@ -189,43 +196,21 @@ class Accelerator(accelerate.Accelerator):
         is_new = scheduler not in self._prepared_schedulers
         self._swap_class(scheduler, CommittingScheduler, self._prepared_schedulers)
         if is_new and self._manager is not None:
-            self._set_rate(scheduler)
+            self._choose_scheduler_pace(scheduler)
         return scheduler
 
-    def _set_rate(self, scheduler: CommittingScheduler) -> None:
+    def _choose_scheduler_pace(self, scheduler: CommittingScheduler) -> None:
         """Decide whether a scheduler advances once per step, or once per replica of the step."""
         if scheduler.step_with_optimizer:
-            counts = self._schedule_counts or self._default_counts(scheduler)
-            scheduler.repeat_per_replica = counts == "batches"
-
-    def _default_counts(self, scheduler: CommittingScheduler) -> str:
-        """Return the default of ``schedule_counts``, and log it if the choice matters."""
-        assert self._train_loader is not None
-        length = scheduler.length
-        batches = self._train_loader.unprepared_length
-        fits = schedule_counts_batches(length, batches, self.gradient_accumulation_steps)
-        counts = "steps"
-        if self._manager is not None:
-            reason = "it was prepared after the training loader"
-        elif self._replicas == 1:
-            reason = "replicas is 1. If it is sized from len(loader), it will not reach its end"
-        elif length is None:
-            counts = "batches"
-            reason = "its length is unreadable"
-        elif fits:
-            counts = "batches"
-            reason = f"its length of {length} fits whole epochs of the unprepared loader"
-        else:
-            reason = f"its length of {length} does not fit whole epochs of the unprepared loader"
-        launched = TrainerSettings.read().num_replica_groups or 1
-        if self._replicas > 1 or (launched > 1 and fits):
-            _log.warning(
-                "Assuming schedule_counts=%r for %s, because %s. Pass schedule_counts to Accelerator",
-                counts,
-                type(scheduler.scheduler).__name__,
-                reason,
+            assert self._train_loader is not None
+            counts = self._schedule_counts or guess_schedule_counts(
+                scheduler,
+                batches=self._train_loader.unprepared_length,
+                accumulation=self.gradient_accumulation_steps,
+                replicas=self._replicas,
+                has_joined=self._manager is not None,
             )
-        return counts
+            scheduler.repeat_per_replica = counts == "batches"
 
     def prepare_data_loader(
         self, data_loader: Any, device_placement: Any = None, *args: Any, **kwargs: Any
@@ -275,7 +260,9 @@ class Accelerator(accelerate.Accelerator):
         parts = self.gradient_accumulation_steps
         self._setup.check_accumulation("gradient_accumulation_steps", parts)
         for scheduler in self._prepared_schedulers:
-            self._set_rate(scheduler)
+            self._choose_scheduler_pace(scheduler)
+        # The first of these decides the sample order: ``loader={"seed": ...}``, ``data_seed``, the loader's
+        # generator (a seed of None), and the script's last ``set_seed``.
         seed = self.dataloader_config.data_seed
         if seed is None and generator_seed(self._train_loader.source) is None:
             seed = last_seed.value
@@ -291,7 +278,7 @@ class Accelerator(accelerate.Accelerator):
         self._manager = manager
         self._train_loader.connect(elastic, self._registered_state)
         if options["seed"] is None and isinstance(elastic.sampler, ElasticSampler):
-            # Release cbe6172f ignored the loader's generator, and its jobs must keep their order.
+            # Release cbe6172f ignored the generator. A job that it began keeps the order from ``set_seed``.
             elastic.sampler.fall_back_to(last_seed.value)
         loop_of(manager).has_scaler = self.scaler is not None
         # ``register_state_dict_fn`` immediately passes any checkpointed state to the given load function, so
@@ -304,6 +291,8 @@ class Accelerator(accelerate.Accelerator):
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._on_writer_election, all_ranks=all_ranks
         )
+
+    # --- the step -------------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
         """Start a step unless one is in progress. The training loader calls this."""
@@ -417,6 +406,8 @@ class Accelerator(accelerate.Accelerator):
                 "pass the scheduler to prepare()"
             )
 
+    # --- heal and resume ------------------------------------------------------------------------------
+
     def _registered_state(self) -> list[Any]:
         return [registered.state_dict() for registered in self._registered_objects]
 
@@ -475,6 +466,8 @@ class Accelerator(accelerate.Accelerator):
         self.project_configuration.iteration = state["checkpoints"]
         self._writer.on_healed()
 
+    # --- the main process -----------------------------------------------------------------------------
+
     def _on_writer_election(self, replica_index: int) -> None:
         """Record whether this replica writes checkpoints and logs. It does if ``replica_index`` is 0."""
         self._is_writer = replica_index == 0
@@ -483,6 +476,7 @@ class Accelerator(accelerate.Accelerator):
     def _is_main_replica(self) -> bool:
         if self._is_writer or self._has_ended:
             return self._is_writer
+        # The writer is elected when a step begins. If it has failed since, the next replica stands in.
         return WriterElection(self.manager).is_first_alive()
 
     @property
@@ -521,6 +515,8 @@ class Accelerator(accelerate.Accelerator):
             self._manager.shutdown()
         super().end_training()
 
+    # --- Accelerate's checkpoints ---------------------------------------------------------------------
+
     def save_state(self, output_dir: Any = None, safe_serialization: bool = True, **kwargs: Any) -> Path:
         """Save a checkpoint. One replica writes it, and its directory appears only when it is complete."""
         config = self.project_configuration
@@ -534,7 +530,7 @@ class Accelerator(accelerate.Accelerator):
         # are not saved again. However, the previous run may have exited just before saving the last completed
         # epoch, so write that one checkpoint if it is missing.
         data = self._train_loader
-        if data is not None and data.is_catching_up and (path.exists() or not data.has_just_resumed):
+        if data is not None and data.is_catching_up and (path.exists() or not data.is_in_last_skipped_epoch):
             return path
         if config.automatic_checkpoint_naming and path.exists() and not is_complete(manager, path):
             raise UsageError(f"{path} belongs to another run; call load_state(), or use another project_dir")

@@ -1,9 +1,16 @@
 """The training data loader that ``Accelerator.prepare`` returns.
 
 ``ElasticLoader`` supplies the batches and the job's epoch. This class tracks the epoch that the script
-believes it is in. It uses three parts of ``loop_of(manager)``, from ``adapters.torch.replicas.loop``:
-``position`` knows whether the script counts with ``manager.steps()``, ``driver`` reads the variable of the
-script's epoch loop, and ``guesses`` only warns here, about loops that a restart would run differently.
+believes it is in. Say that a replica restarts and *heals* (loads a peer's state) while the job is in epoch 3.
+What its first pass over the loader stands for depends on the script's loop::
+
+    for step in manager.steps(n)         epoch 3, like every pass, since there is no epoch loop
+    for epoch in loader.epochs(n)        epoch 3, where that iterator begins
+    after load_state() or set_epoch()    the loaded or given epoch
+    for epoch in range(start_epoch, n)   ``start_epoch``, which ``driver`` reads from the loop's variable
+    for epoch in range(n)                epoch 0, so the first three passes are empty
+
+``loop_of(manager)`` has that ``driver``, and ``guesses``, which only logs warnings here.
 """
 
 from __future__ import annotations
@@ -68,6 +75,7 @@ class TrainLoader:
         self._has_looped = False
         self._has_loaded_state = False
         self._registered_state: Callable[[], Any] = list
+        """Returns the state of the objects passed to ``register_for_checkpointing``."""
         self._iterator: Callable[[], Any] = lambda: None
         self._rates: Rates | None = None
         """The result of ``_read_rates`` just before the code that a restarted script repeats."""
@@ -131,7 +139,7 @@ class TrainLoader:
         return self.elastic.epoch
 
     @property
-    def has_just_resumed(self) -> bool:
+    def is_in_last_skipped_epoch(self) -> bool:
         """Whether the script has skipped all completed epochs but has not started training yet."""
         return self._next_epoch >= self.epoch and not self._accelerator.manager.steps_begun()
 
@@ -184,7 +192,8 @@ class TrainLoader:
             # ``zip`` or ``cycle`` around this loader, and repeat the code between two epochs.
             loop.guesses.check_wrappers(self._iterator(), uses_steps=False, has_enumerate=False)
             self._warn_if_rates_changed()
-        if not (loop.position.uses_steps or self._uses_epochs_iterator or self._has_loaded_state):
+        is_epoch_known = loop.position.uses_steps or self._uses_epochs_iterator or self._has_loaded_state
+        if not is_epoch_known:
             self._follow_own_loop()
         epoch = min(self._next_epoch, elastic.epoch)  # repeat an epoch that the loop left unfinished
         self._next_epoch = epoch + 1
@@ -200,10 +209,12 @@ class TrainLoader:
             accelerator.begin_step()  # may heal, which can change the epoch
             if elastic.epoch != epoch:
                 if not self._uses_epochs_iterator:
+                    # A plain loop catches up through empty passes, as it does after any restart.
                     self.is_catching_up = True
                     return
-                # The script's code for the new epoch has not run, so discard this step. The second heal
-                # undoes what the code between the epochs does to the state that was just loaded.
+                # ``epochs()`` spares the script empty passes, so it still gets this step's batches. But its
+                # code for the new epoch has not run, so discard the step. The second heal undoes what the
+                # code between the epochs does to the state that was just loaded.
                 accelerator.manager.heal_again(f"the job has moved on to epoch {elastic.epoch}")
             batch = elastic.take()
             accelerator.sync_gradients = elastic.sampler.has_all_batches
@@ -234,19 +245,21 @@ class TrainLoader:
         def has_counter() -> bool:
             return self.epoch > 0 and may_be_epoch_counter(self._registered_state(), self.epoch)
 
-        # ``skipped`` is how much later the loop's variable starts than in the job's first run. It is 0 if the
-        # loop is seen to be at its beginning, and None if the variable does not tell. In both of these cases,
-        # the loader counts from 0, and the other branches only warn if the script may expect otherwise.
-        skipped = loop_of(manager).driver.epochs_skipped(self.epoch) if is_first else None
+        if not is_first:
+            if not self._is_told_epoch:
+                # Warn if a registered object seems to count epochs, since a restart may then not begin at 0.
+                guesses.review(has_counter, Counting.FROM_ZERO)
+            return
+        # This is 3 for ``range(3, n)``, 0 for ``range(n)``, and None if the loop's variable does not show it.
+        skipped = loop_of(manager).driver.epochs_skipped(self.epoch)
         if skipped and not self._is_told_epoch:
             self._next_epoch = skipped
-        elif is_first and (step := manager.current_step()):
-            guesses.on_resume(step)
-        elif is_first:
+        elif step := manager.current_step():
+            guesses.on_resume(step)  # warns that a step counter of the script's own has missed these steps
+        else:
+            # Nothing is missed yet. Warn if the loop looks as if it would not count from 0 after a restart.
             is_told = self._is_told_epoch
             guesses.counting(has_counter, is_told=is_told, is_seen=skipped == 0, fixed=Counting.FROM_ZERO)
-        elif not self._is_told_epoch:
-            guesses.review(has_counter, Counting.FROM_ZERO)
 
     @property
     def _must_finish_step(self) -> bool:
