@@ -1,6 +1,10 @@
 """The strategy that ``auto_prepare`` gives to a Lightning ``Trainer``, which trains as DDP would.
 
-The script's options count the batches of one rank. They are converted to steps with a fixed global batch.
+Take 2 replicas of one rank, a batch size of 8, and ``accumulate_grad_batches=4``. DDP would train on 64
+samples per step, so that becomes the fixed global batch. A replica then has 4 batches per step, or 8 while
+the other is down. Lightning cannot vary that number, so ``ProcGuardStrategy`` does the accumulation, inside
+what Lightning counts as one batch. The Trainer's options are converted to match:
+``accumulate_grad_batches`` becomes 1, and ``val_check_interval=100`` becomes 25.
 """
 
 from __future__ import annotations
@@ -38,9 +42,9 @@ def replaced_arguments(arguments: Mapping[str, Any], options: Mapping[str, Any])
             f"auto-prepare cannot replace Trainer(strategy={name}); use 'auto' or 'ddp'. To shard the model, "
             "call fully_shard in configure_model"
         )
-    shards = arguments.get("use_distributed_sampler", True)
+    adds_sampler = arguments.get("use_distributed_sampler", True)
     replacement = (
-        DDPLikeStrategy(is_ddp, shards, **options)
+        DDPLikeStrategy(is_ddp, adds_sampler, **options)
         if options.get("global_batch_size") is None
         else ProcGuardStrategy(**options)
     )
@@ -122,7 +126,9 @@ class DDPLikeStrategy(ProcGuardStrategy):
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
-        self._lr_schedule_steps = inf  # missing replicas add no steps, so the schedule ends with the data
+        # Turn off the base class's stop at the end of the LR schedule. Missing replicas add no steps here,
+        # so the data cannot outlast the schedule.
+        self._lr_schedule_steps = inf
 
     def on_train_start(self) -> None:
         # Until now, the module could read the script's value, for example to size its schedule.
@@ -134,8 +140,9 @@ class DDPLikeStrategy(ProcGuardStrategy):
             sampler = self._loaders[0].loader.sampler
             # Find the batch that was fetched last. If it only fills up the epoch's last step, DDP would not
             # have trained on it, but the all-reduce still needs its backward pass.
-            place = sampler.step_places[-1 - sampler.batches_left]
-            if self._ddp_batches.is_padding(sampler.order.batch_index(place)):
+            positions = sampler.step_places  # of this rank's batches in the step
+            last_fetched = positions[-1 - sampler.batches_left]
+            if self._ddp_batches.is_padding(sampler.order.batch_index(last_fetched)):
                 closure_loss = closure_loss * 0
         return super().backward(closure_loss, optimizer, *args, **kwargs)
 

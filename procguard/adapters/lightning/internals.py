@@ -1,7 +1,8 @@
 """All code that depends on Lightning's private API: its loops, progress counters, callbacks and loggers.
 
-Lightning expects to restore its progress counters only before training, but a heal happens within a step.
-Each counter is therefore set to the peer's value at the start of the step, plus the local increments since.
+Lightning expects to restore its progress counters only before training, but a *heal* (loading a peer's state)
+happens within a step. Each counter is therefore set to the peer's value at the start of the step, plus the
+local increments since: if it has gone from 10 to 11 here, and the peer began the step at 50, it becomes 51.
 
 ``ProcGuardStrategy`` (in ``strategy``) makes the calls. It loads state with ``resume`` before the first
 epoch, and with ``heal`` afterward. Lightning counts each epoch and batch in four stages: ready, started,
@@ -35,6 +36,7 @@ from procguard.adapters.lightning.module_modes import load_modes, read_modes
 from procguard.adapters.lightning.shared_timers import Interval
 from procguard.arrays.dtensors import local
 
+LOOP_COUNTERS_KEY = MANAGER_KEY
 LOGGER_STEP_KEY = "batches_that_stepped"
 OPTIMIZER_PROGRESS_KEY = "epoch_loop.automatic_optimization.optim_progress"
 EPOCH_PROGRESS_KEY = "epoch_progress"
@@ -131,7 +133,7 @@ class TrainingLoops:
         self._validation_metrics: set[str] = set()
         self._initial_modes: dict[str, bool] = {}
         self._limits = ""
-        self._early_stop: str | None = None
+        self._limits_at_early_stop: str | None = None
         """The limits of the training that ``EarlyStopping`` has ended."""
 
     def begin_training(self) -> None:
@@ -145,9 +147,12 @@ class TrainingLoops:
         self._limits = repr((trainer.max_epochs, trainer.max_steps, rules))
 
     def take_early_stop(self) -> bool:
-        """Return whether ``EarlyStopping`` ended the loaded training, and the limits are still the same."""
-        stop = self._early_stop
-        self._early_stop = None
+        """Return whether ``EarlyStopping`` ended the loaded training, and the limits are still the same.
+
+        An unchanged script then trains no further, but one with a higher ``patience`` continues.
+        """
+        stop = self._limits_at_early_stop
+        self._limits_at_early_stop = None
         return stop == self._limits
 
     @property
@@ -172,7 +177,7 @@ class TrainingLoops:
         self._step_start_counters = self._counters()
         reasons = {callback.stopping_reason for callback in self._trainer.early_stopping_callbacks}
         has_stopped = self._trainer.should_stop and reasons - {EarlyStoppingReason.NOT_STOPPED}
-        self._early_stop = self._limits if has_stopped else None
+        self._limits_at_early_stop = self._limits if has_stopped else None
         if not self._epoch.batch_progress.is_last_batch:
             for counters in self._step_start_counters[EPOCH_PROGRESS_KEY].values():
                 counters["processed"] = max(0, counters["started"] - 1)
@@ -214,25 +219,29 @@ class TrainingLoops:
     def monitors_training_metric(self, config_or_callback: Any, is_plateau: bool) -> bool:
         """Return whether ``config_or_callback`` monitors a training metric, not a validation metric.
 
+        Each replica trains on other batches, so such a metric would make the replicas decide differently.
         Pass a ``ReduceLROnPlateau`` scheduler config with ``is_plateau=True``, or an ``EarlyStopping``
         callback with ``is_plateau=False``.
         """
         metric = config_or_callback.monitor
         trainer = self._trainer
         trained = _logged_metadata(self._epoch._results, metric)
-        after_validation = not is_plateau and not config_or_callback._check_on_train_epoch_end
-        if (
-            not trained
-            or not trainer.enable_validation
-            or (is_plateau and config_or_callback.interval == "step")
-        ):
-            return bool(trained)
-        # Training logs this name, but validation may log it too. The monitor then sees whichever value was
-        # logged last, which is safe only if that is always the validation's.
-        interval = getattr(trainer, "val_check_interval", None)  # missing if it is a duration
-        validates_last = interval == 1.0 and trainer.check_val_every_n_epoch == 1
-        if not after_validation and (not validates_last or any(metric.on_epoch for metric in trained)):
+        if not trained:
+            return False
+        if not trainer.enable_validation:
             return True
+        if is_plateau and config_or_callback.interval == "step":
+            return True
+        # Validation may log the same name. The monitor sees whichever value was logged last.
+        reads_at_epoch_end = is_plateau or config_or_callback._check_on_train_epoch_end
+        if reads_at_epoch_end:
+            interval = getattr(trainer, "val_check_interval", None)  # missing if it is a duration
+            validation_ends_each_epoch = interval == 1.0 and trainer.check_val_every_n_epoch == 1
+            if not validation_ends_each_epoch:
+                return True
+            if any(logged.on_epoch for logged in trained):  # the epoch's mean is logged after the validation
+                return True
+        # The monitor reads right after a validation. Whether that logs the name is known once one has run.
         return self.has_validated and not _logged_metadata(self._epoch.val_loop._results, metric)
 
     def state_dict(self) -> dict[str, Any]:
@@ -257,7 +266,7 @@ class TrainingLoops:
         """Return the state to send to a replica that is healing: checkpoint entries, metrics and counters."""
         state: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
         return {name: part for name, part in state.items() if name not in REPLICA_LOCAL_KEYS} | {
-            MANAGER_KEY: self.state_dict(),
+            LOOP_COUNTERS_KEY: self.state_dict(),
             METRICS_KEY: dict(self._trainer._logger_connector._callback_metrics),
             VALIDATION_METRIC_NAMES_KEY: sorted(self.validation_metrics()),
             MODES_KEY: read_modes(self._trainer.lightning_module),
@@ -276,7 +285,7 @@ class TrainingLoops:
             REPLACED_WEIGHTS_KEY: replaced,
             # Only what training has changed, so that an edit of the script's setup takes effect.
             MODES_KEY: dict(sorted(state[MODES_KEY].items() - self._initial_modes.items())),
-            EARLY_STOP_KEY: self._early_stop,
+            EARLY_STOP_KEY: self._limits_at_early_stop,
         }
 
     @property
@@ -287,9 +296,11 @@ class TrainingLoops:
         """Before the first epoch, load the state from a ProcGuard checkpoint or from a peer."""
         self._step_start_counters = self._counters()
         self.load(state)
-        self._early_stop = state.get(EARLY_STOP_KEY)
-        epochs = state[MANAGER_KEY][EPOCH_PROGRESS_KEY]["total"]
-        self._mid_epoch_counters = state[MANAGER_KEY] if epochs["started"] > epochs["processed"] else None
+        self._limits_at_early_stop = state.get(EARLY_STOP_KEY)
+        epochs = state[LOOP_COUNTERS_KEY][EPOCH_PROGRESS_KEY]["total"]
+        self._mid_epoch_counters = (
+            state[LOOP_COUNTERS_KEY] if epochs["started"] > epochs["processed"] else None
+        )
 
     def remove_sigterm_handler(self) -> None:
         """Remove Lightning's SIGTERM handler, which would exit without waiting for the other ranks."""
@@ -356,7 +367,7 @@ class TrainingLoops:
         connector._loaded_checkpoint = {}
         trainer._logger_connector._callback_metrics.update(state[METRICS_KEY])
         self._validation_metrics = set(state.get(VALIDATION_METRIC_NAMES_KEY, ()))
-        self.load_state_dict(state[MANAGER_KEY])
+        self.load_state_dict(state[LOOP_COUNTERS_KEY])
 
     def patch_callbacks(
         self,
@@ -390,7 +401,7 @@ class TrainingLoops:
                 )
                 callback._save_topk_checkpoint = partial(save_best, callback)
 
-    def restore_callbacks(self) -> None:
+    def unpatch_callbacks(self) -> None:
         for callback in self._trainer.callbacks:
             for name in ("_check_time_remaining", "file_exists", "_save_topk_checkpoint"):
                 vars(callback).pop(name, None)
@@ -425,9 +436,11 @@ class TrainingLoops:
         progress = self._epoch.batch_progress
         trainer = self._fit.trainer
         if fetcher.length is not None:  # the fetcher has a length only with limit_train_batches
+            # The fetcher ends the epoch when its count reaches the length. A heal has not moved that count.
             fetcher.fetched = fetcher.length if is_last else progress.current.ready
             is_last = fetcher.fetched >= fetcher.length
-            # A float val_check_interval means validating at the end of the epoch.
+            # A float val_check_interval means validating at the end of the epoch, which may now come before
+            # the limit. With ``inf``, Lightning goes by ``is_last_batch`` instead of counting batches.
             if isinstance(getattr(trainer, "val_check_interval", None), float):
                 trainer.val_check_batch = math.inf
         fetcher.done = is_last

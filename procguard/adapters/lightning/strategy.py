@@ -1,15 +1,16 @@
 """``ProcGuardStrategy``, which makes Lightning's ``Trainer`` fault tolerant.
 
-``optimizer_step`` retries a step that does not commit, with a new quorum and a newly assigned batch, so that
-Lightning's loops, schedulers and loggers count only committed steps.
+Lightning's loops, schedulers and loggers count only committed steps. During ``Trainer.fit``:
 
-Fetching a batch starts the step, and may heal. The commit happens at the end of the optimizer's closure, the
-last point before the update. ``self._replica`` builds the Manager and the loader, ``self._loops`` reaches
-into Lightning's private loops, and ``self._writer`` lets one replica write Lightning's own checkpoints.
+1. ``setup_environment`` joins the job through ``_replica``, a ``ReplicaBuilder``. ``on_train_start`` loads
+   the newest state into Lightning's private loops, which ``_loops`` wraps.
+2. Fetching a batch starts a step. A replica that is behind then *heals*: it loads a peer's state.
+3. ``optimizer_step`` commits at the end of the optimizer's closure, the last point before the update.
+4. If a peer has crashed, the commit fails, and the closure raises. ``optimizer_step`` rewinds Lightning's
+   counters, fetches the batches that a new quorum assigns, and runs the closure again.
 
-The other replicas keep each requested write pending until the next commit, so that ``_writer.flush`` can run
-it if the writer has failed. ``self._timers`` makes time-based checkpoints and validations fall on the same
-step on all replicas. ``self._collectives`` warns that the script's own collectives cover only one replica.
+One replica writes Lightning's own checkpoints. The others keep each write pending until the next commit, so
+that ``_writer.flush`` can run it if the writer has failed.
 """
 
 from __future__ import annotations
@@ -137,8 +138,10 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._has_healed = False
         """Whether a peer's state was loaded after ``on_train_batch_start`` ran for the current batch."""
         self._collectives = OwnCollectives("all_gather")
+        """Warns that the script's own collectives cover only one replica."""
         self._logged_replicas = 0
         self._timers = SharedTimers()
+        """Makes time-based checkpoints and validations fall on the same step on all replicas."""
         self._is_first_fit = True
         self._loaded_checkpoint: dict[str, Any] | None = None
 
@@ -239,17 +242,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._timers = SharedTimers(loops.time_intervals())
         if manager.stops_on_sigterm:
             loops.remove_sigterm_handler()
-        manager.exclude_from_state_check(buffer_keys(self.lightning_module, "state_dict"))
-        for index, config in enumerate(self.lr_scheduler_configs):
-            manager.settings.add_scheduler(f"scheduler {index}", config.scheduler)
-        trained = ModelState(self.lightning_module, optimizer, self._replica.all_ranks)
-        # A heal sends the whole state as ``DEFAULT_PART``. A checkpoint saves the model and the optimizer
-        # through ``trained``, so it replaces that part with the rest.
-        rest = StateFns(self._resume, lambda: loops.checkpoint_state() | self._logger_state())
-        state = ManagerState(trained, self._loaders[0].loader.sampler, {DEFAULT_PART: ("lightning", rest)})
-        self._replica.start(
-            manager, state, self.optimizers, VERIFIED_STATE_KEYS, lambda: self._loaders[0].loader.epoch
-        )
+        self._load_newest_state(optimizer)
         # A resumed job that had stopped early must not train further, but a second ``fit`` call asks for
         # that.
         self._trainer.should_stop |= loops.take_early_stop() and self._is_first_fit
@@ -260,7 +253,28 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._has_started_training = True
         self._trainer.should_stop |= self._trainer.global_step >= self._lr_schedule_steps
 
+    def _load_newest_state(self, optimizer: Any) -> None:
+        """Describe the state to the Manager. ``start`` then loads it from ``checkpoint_dir`` or a peer."""
+        manager = self.manager
+        loops = self._loops
+        manager.exclude_from_state_check(buffer_keys(self.lightning_module, "state_dict"))
+        for index, config in enumerate(self.lr_scheduler_configs):
+            manager.settings.add_scheduler(f"scheduler {index}", config.scheduler)
+        trained = ModelState(self.lightning_module, optimizer, self._replica.all_ranks)
+        # A heal sends the whole state as ``DEFAULT_PART``. A checkpoint saves the model and the optimizer
+        # through ``trained``, so it replaces that part with the rest.
+        rest = StateFns(self._resume, lambda: loops.checkpoint_state() | self._logger_state())
+        state = ManagerState(trained, self._loaders[0].loader.sampler, {DEFAULT_PART: ("lightning", rest)})
+        self._replica.start(
+            manager,
+            state,
+            self.optimizers,
+            essential=VERIFIED_STATE_KEYS,
+            epoch=lambda: self._loaders[0].loader.epoch,
+        )
+
     def _restore_data_position(self) -> None:
+        """Continue the data where ``fit(ckpt_path=...)`` or an earlier ``fit`` has left it."""
         saved = self._loaded_checkpoint
         self._loaded_checkpoint = None
         if saved is None and not self._loops.epochs_done:
@@ -281,7 +295,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def teardown(self) -> None:
         self._loaded_checkpoint = None  # discard a checkpoint that was loaded only for validation
         if self._manager is not None:
-            self._loops.restore_callbacks()
+            self._loops.unpatch_callbacks()
             self._timers.close()
             # Lightning exits with code 0 after SIGTERM, so report explicitly that training has not finished.
             self._manager.shutdown(finished=False if self._trainer.received_sigterm else None)
@@ -339,7 +353,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         Data remains if fewer replicas took part than expected.
         """
         # At ``max_steps``, Lightning stops on its own.
-        return bool(self._trainer.global_step + 1 == self._lr_schedule_steps != self._trainer.max_steps)
+        last_step = self._lr_schedule_steps
+        return bool(self._trainer.global_step + 1 == last_step and last_step != self._trainer.max_steps)
 
     @property
     def _has_all_batches(self) -> bool:
@@ -396,6 +411,23 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     def _run_closure_and_commit(self, closure: Callable[[], Any], optimizer: Any) -> Any:
         """Compute the step's gradients and commit, or raise ``_StepNotCommitted`` to prevent the update."""
+        loss = self._compute_gradients(closure, optimizer)
+        # The script's hooks may repair non-finite gradients. Lightning runs them after the closure, which is
+        # too late for the commit, so run them now.
+        gradients_need_repair = loop_of(self.manager).models.await_repair()
+        if gradients_need_repair:
+            self._loops.run_gradient_hooks(optimizer)
+        self._reject_replica_local_metrics()
+        self._timers.vote(self.manager, self.root_device)
+        self._writer.flush()
+        if not self.manager.should_commit():
+            raise _StepNotCommitted
+        if gradients_need_repair:
+            self._loops.skip_gradient_hooks_once()
+        self._after_commit()
+        return loss
+
+    def _compute_gradients(self, closure: Callable[[], Any], optimizer: Any) -> Any:
         loss = closure()
         self._retry_batch = None
         # Lightning counts one batch per step here, so this replica's further batches run inside the closure.
@@ -408,18 +440,9 @@ class ProcGuardStrategy(ReplicaStrategy):
             )
         if loss is None:
             self.model.reduce_gradients()
-        # The script's hooks may repair non-finite gradients. Lightning runs them after the closure, which is
-        # too late for the commit, so run them now.
-        is_repairing = loop_of(self.manager).models.await_repair()
-        if is_repairing:
-            self._loops.run_gradient_hooks(optimizer)
-        self._reject_replica_local_metrics()
-        self._timers.vote(self.manager, self.root_device)
-        self._writer.flush()
-        if not self.manager.should_commit():
-            raise _StepNotCommitted
-        if is_repairing:
-            self._loops.skip_gradient_hooks_once()
+        return loss
+
+    def _after_commit(self) -> None:
         self._timers.release(self.broadcast)
         self.model.on_commit()
         self._log_directories.has_committed = True
@@ -430,7 +453,21 @@ class ProcGuardStrategy(ReplicaStrategy):
         if self.manager.should_stop() and not self.manager.has_checkpoints:
             self._trainer.should_stop = True
         self._writer.clear()
-        return loss
+
+    def _retry_step(self, optimizer: Any) -> Any:
+        """Redo gradient accumulation with new batches, and return the final batch for Lightning's closure."""
+        self._writer.flush()
+        self._retry_batch = None
+        batches_left = self._trainer.accumulate_grad_batches
+        while True:
+            batch = self._loops.fetch()
+            batches_left = batches_left - 1
+            if self._has_healed:  # on_train_batch_start ran before the heal, so call it again
+                self._loops.call_batch_start_hooks(batch, batches_left)
+            if self._has_global_batch or self._has_all_batches:
+                self._has_healed = False
+                return batch
+            self._loops.accumulate(batch, batches_left, optimizer)
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a validation step, after making sure that a live replica can log the metrics.
@@ -455,21 +492,6 @@ class ProcGuardStrategy(ReplicaStrategy):
                     f"{component} monitors {monitoring.monitor!r}, a training metric that differs between "
                     "replicas. Monitor a metric that validation_step logs"
                 )
-
-    def _retry_step(self, optimizer: Any) -> Any:
-        """Redo gradient accumulation with new batches, and return the final batch for Lightning's closure."""
-        self._writer.flush()
-        self._retry_batch = None
-        batches_left = self._trainer.accumulate_grad_batches
-        while True:
-            batch = self._loops.fetch()
-            batches_left = batches_left - 1
-            if self._has_healed:  # on_train_batch_start ran before the heal, so call it again
-                self._loops.call_batch_start_hooks(batch, batches_left)
-            if self._has_global_batch or self._has_all_batches:
-                self._has_healed = False
-                return batch
-            self._loops.accumulate(batch, batches_left, optimizer)
 
     # --- state --------------------------------------------------------------------------------------
 
