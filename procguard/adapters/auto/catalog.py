@@ -3,8 +3,12 @@
 A *training* is one call of a trainer, and a script may make several, as in a search. Each has a number and
 its own directory. Its *identity* is the settings by which ``matching`` recognizes it after a restart.
 
-``previous`` is the number of the training that this process has run last, or 0. A difference in an
-*essential* setting, such as the model's structure, suggests another trial instead of an edit.
+Before each training, rank 0 calls ``find`` and then ``record``. Say that a search crashes in its third trial.
+After the restart, ``find`` matches the trials to the numbers 1, 2 and 3, and gives the fourth a new number.
+
+A job's only training is usually resumed even if its settings differ, since the script may be edited. That
+is wrong for a search that crashed in its first trial and now draws another, but only a second training
+reveals a search. So ``find`` remembers the differences in *essential* settings, and warns on its next call.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ class Place(NamedTuple):
 
     number: int
     earlier_steps: int
+    """The total steps of the trainings before it, or 0 if the catalog does not know them."""
     has_successor: bool
     """Whether an earlier process has begun a later training."""
     is_exact: bool = False
@@ -56,7 +61,7 @@ class Catalog:
         None for a training that has not recorded one, which is known by its order.
         """
         self._last_model: weakref.ref[Any] | None = None
-        self._overridden: list[str] = []
+        self._ignored_differences: list[str] = []
         """The essential settings that differed when the job's only training was resumed."""
 
     def note_model(self, model: Any) -> bool:
@@ -65,16 +70,19 @@ class Catalog:
         self._last_model = weakref.ref(model)
         return is_same
 
-    def find(self, own: Identity, differences: Differences, *, previous: int, may_retry: bool) -> Place:
+    def find(self, own: Identity, differences_from: Differences, *, previous: int, may_retry: bool) -> Place:
         """Return the place of the stored training that ``own`` continues, or a new place.
 
-        ``matching.choose`` describes the arguments.
+        Args:
+            differences_from: returns the settings in which ``own`` differs from a stored identity.
+            previous: the number of the training that this process has run last, or 0.
+            may_retry: whether that training raised an exception with the same model, so this may repeat it.
         """
         try:
             self._read()
             number = choose(
                 own,
-                differences,
+                differences_from,
                 self._stored,
                 previous=previous,
                 may_retry=may_retry,
@@ -85,23 +93,23 @@ class Catalog:
             if previous or self._stored:
                 raise CheckpointError(f"cannot read the trainings in {self.directory}: {error}") from None
             return Place(1, 0, has_successor=False)  # the resume explains what is wrong with the directory
-        warning = self._warning() if number > 1 else ""
+        warning = self._take_wrong_trial_warning() if number > 1 else ""
         if (expected := self._stored.get(previous + 1)) is not None:
             if number not in self._stored:
-                self._log_new(number, previous + 1, differences(expected))
+                self._log_new(number, previous + 1, differences_from(expected))
             elif number == 1:
-                # Only a second training shows that this may have been another trial, so the warning waits for
-                # one.
-                self._overridden = [name for name in differences(expected) if name in own.essential]
+                self._ignored_differences = [
+                    name for name in differences_from(expected) if name in own.essential
+                ]
         stored = self._stored.get(number)
-        is_exact = stored is not None and not differences(stored)
+        is_exact = stored is not None and not differences_from(stored)
         return Place(number, earlier_steps, number < max(self._stored), is_exact, warning)
 
     def record(self, number: int, identity: Identity, *, has_resumed: bool) -> None:
         """Store a training's identity. Call once the job has claimed the training's directory."""
         self._stored[number] = identity
         if not has_resumed:
-            self._overridden = []
+            self._ignored_differences = []
         directory = directory_of(self.directory, number)
         try:
             write_identity(directory, identity)
@@ -135,7 +143,9 @@ class Catalog:
         """
         if (identity := self._stored.get(number)) is not None:
             return identity.earlier_steps
-        if number - 1 == previous or (skipped := self._stored.get(number - 1)) is None:
+        if number - 1 == previous:
+            return 0  # this process has run the predecessor, so the caller has counted the steps
+        if (skipped := self._stored.get(number - 1)) is None:
             return 0
         steps = CheckpointDirectory(directory_of(self.directory, number - 1)).steps()
         return skipped.earlier_steps + max(steps, default=0)
@@ -148,9 +158,9 @@ class Catalog:
             join_names(names),
         )
 
-    def _warning(self) -> str:
-        names = self._overridden
-        self._overridden = []
+    def _take_wrong_trial_warning(self) -> str:
+        names = self._ignored_differences
+        self._ignored_differences = []
         if not names:
             return ""
         return (

@@ -3,6 +3,14 @@
 *One world* is a job without replicas: the framework runs its own loop, and all ranks restart together. In the
 other mode, a ``Manager`` runs each step. A *training* is one call of a trainer. Imports inside the functions
 keep this module light, because it is loaded before the script.
+
+The patched trainer runs inside ``next_training``. Say that a script catches an out-of-memory error at step
+40, and calls ``trainer.train()`` again:
+
+1. The first call gets a ``Training`` with ``previous=0``. The code that follows the framework's loop fills it
+   in: ``Placement`` sets ``number=1`` from the catalog, and ``steps`` grows to 40.
+2. The second gets ``previous=1``, ``earlier_steps=40`` and ``follows_error=True``. That flag lets it resume
+   training 1 if it has the same model and settings. Without the error, it would become training 2.
 """
 
 from __future__ import annotations
@@ -53,7 +61,7 @@ class Training:
         previous: the number of the training that this process has run last, or 0.
         follows_error: whether that training has raised an exception.
         number: this training's place in the catalog. It is 0 until its settings are known.
-        owns_state: whether it has completed a step, or resumed a state with exactly its own identity.
+        owns_state: whether it has completed a step, or resumed a state that was saved with equal settings.
         has_trained: whether it has completed a step in this process.
         has_successor: whether an earlier process has begun a later training.
         earlier_steps: the steps of the script's earlier trainings. The launcher needs a rising step.
@@ -88,7 +96,8 @@ class Training:
     def end_with_error(self) -> None:
         """Reset this object after an exception, so that it describes the script's next training.
 
-        A training that has failed in its first step leaves its number to the next training.
+        It is reset in place because ``auto_find_batch_size`` retries within one call of the trainer. A
+        training that has failed in its first step leaves its number to the next training.
         """
         if self.owns_state:
             self.previous = self.number
@@ -98,7 +107,10 @@ class Training:
         self.owns_state = False
 
     def continue_from(self, step: int) -> None:
-        """Call this first if the framework's own count already includes ``step`` earlier steps."""
+        """Avoid counting twice the ``step`` earlier steps that the framework's own count includes.
+
+        For example, a second ``fit`` of one Lightning ``Trainer`` continues its ``global_step``.
+        """
         self.earlier_steps = max(0, self.earlier_steps - step)
 
 
@@ -130,14 +142,20 @@ class ModeChoice:
 
         settings = TrainerSettings.read()
         # The job must have no peer replicas, and no option that only a Manager supports.
-        is_possible = is_alone(settings, None, 1) and self._options.keys() <= CHECKPOINTER_OPTIONS
+        is_possible = (
+            is_alone(settings, lighthouse_addr=None, min_replica_size=1)
+            and self._options.keys() <= CHECKPOINTER_OPTIONS
+        )
         was_one_world = _was_one_world(self.directory) if self.directory else None
         if was_one_world and not is_possible:
             raise UsageError(
                 f"checkpoint_dir {str(self.directory)!r} holds a job without replicas, and this job needs a "
                 "Manager; run it with its earlier options, or choose another directory"
             )
-        return is_possible and (not settings.is_elastic if was_one_world is None else was_one_world)
+        if was_one_world is not None:
+            return is_possible and was_one_world
+        # A Manager's data position does not depend on the number of ranks, which an elastic job changes.
+        return is_possible and not settings.is_elastic
 
     @cached_property
     def _catalog(self) -> Catalog:
@@ -173,11 +191,16 @@ class ModeChoice:
             self._was_interrupted = False
         finally:
             self._is_training = False
-            if self._was_interrupted:
-                training.end_with_error()
-            self._follows_error = self._was_interrupted and training.follows_error
-            self._previous = training.number or training.previous
-            self._steps = max(self._steps, training.earlier_steps + training.steps)
+            self._remember(training)
+
+    def _remember(self, training: Training) -> None:
+        """Keep what the next training must know about the one that has just returned or raised."""
+        if self._was_interrupted:
+            training.end_with_error()
+        self._follows_error = self._was_interrupted and training.follows_error
+        # ``number`` is 0 after ``end_with_error``, or if the trainer returned before its loop.
+        self._previous = training.number or training.previous
+        self._steps = max(self._steps, training.earlier_steps + training.steps)
 
     def check_at_exit(self) -> None:
         """Fail if the script has skipped one of several equal trainings, which are known by their order."""
@@ -186,7 +209,8 @@ class ModeChoice:
         from procguard.snapshots.trainings.files import directory_of
 
         unused = directory_of(self._catalog.directory, self._previous + 1)
-        if _was_one_world(unused) and self._catalog.is_like_its_predecessor(self._previous + 1):
+        has_one_world_checkpoint = _was_one_world(unused)
+        if has_one_world_checkpoint and self._catalog.is_like_its_predecessor(self._previous + 1):
             _log.error(
                 "The script ran fewer trainings than before, and did not reach %s. ProcGuard tells trainings "
                 "with equal settings apart by their order, so this result may be wrong. Let the script call "

@@ -1,9 +1,11 @@
 """``Ledger``: the file in the checkpoint directory that lists the runs that one rank has opened.
 
 A *run* is an experiment tracker's record of one training. A restarted script opens its runs in the same
-order, so it gets the same keys from ``next_key``, and finds each run's ID or directory under its key. A user
-*goes back* by deleting checkpoints. The entries logged until then are *abandoned*: they do not suppress new
-entries for the same steps.
+order, so it gets the same keys from ``next_key``, and finds each run's ID or directory under its key.
+
+If a job crashes at step 70 and resumes from step 60, ``Runs`` drops the metrics of the repeated steps. But a
+user may *go back* to step 60 on purpose, with a rewind or by deleting checkpoints, to train in another way.
+The ledger detects that, and marks the metrics so far as *abandoned*, so that they suppress no new ones.
 """
 
 from __future__ import annotations
@@ -37,12 +39,13 @@ RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")
 
 class _Content(msgspec.Struct):
     entries: dict[str, Any] = {}
+    """The values of ``Ledger.set``. Logged metrics are not stored here."""
     is_unfinished: bool = False
     """Whether a training has begun, and the script has not run to its end since."""
     last_checkpoint: int = -1
     """The newest step on disk when the job last stopped."""
     abandoned: dict[str, int | None] = {}
-    """For each history, how many entries it had when the user last went back. None means all of them."""
+    """For each run, how often it had logged when the user last went back. None until that is counted."""
     directory: str = ""
     """Where the job was when it wrote this. Release c66d7425 did not record that."""
     rewind: str = ""
@@ -55,6 +58,7 @@ class Ledger:
     Attributes:
         was_unfinished: whether this process takes over from one that did not reach the end of the script.
         closed: the keys of the runs that had ended by the last snapshot. A resumed script does not open them.
+            ``Runs`` fills this set, and saves it in snapshots.
     """
 
     def __init__(self, directory: Location) -> None:
@@ -75,13 +79,16 @@ class Ledger:
                 self._content = _Content()
             elif not TrainerSettings.read().restart_count:
                 self._check_relaunch()
-        # A *rewind* is the command for going back, and has a new ID each time. It abandons all entries so
-        # far.
+        # Each use of the rewind command leaves a new ID.
         if self._content.rewind != rewind:
             self._content.rewind = rewind
-            self._content.abandoned = dict.fromkeys(self._content.abandoned)
+            self._abandon_all()
         self._content.directory = canonical(directory)
         self.was_unfinished = self._content.is_unfinished
+
+    def _abandon_all(self) -> None:
+        """Abandon all metrics so far. ``abandoned_entries`` counts them once their run is opened."""
+        self._content.abandoned = dict.fromkeys(self._content.abandoned, None)
 
     def _is_copy(self) -> bool:
         """Return whether the runs belong to a job in another directory. A job that was moved keeps them."""
@@ -89,11 +96,13 @@ class Ledger:
         if origin in ("", canonical(self._directory)):
             return False
         if "://" in origin or not isinstance(self._directory, Path):
-            return True
+            return True  # the check for a move below works only between file systems
         try:
+            # Two paths, such as two mounts, may lead to one directory.
             return not os.path.samefile(Path(origin, self._name), self._directory / self._name)
         except OSError as error:
-            return not isinstance(error, FileNotFoundError)
+            was_moved = isinstance(error, FileNotFoundError)
+            return not was_moved
 
     def _check_relaunch(self) -> None:
         """At a new launch, handle a directory that another job uses or whose checkpoints were deleted."""
@@ -104,8 +113,8 @@ class Ledger:
             if newest < 0:
                 self._content = _Content()
             # The user has deleted checkpoints, probably to train those steps in another way.
-            self._content.abandoned = dict.fromkeys(self._content.abandoned)
-        self._content.last_checkpoint = -1
+            self._abandon_all()
+        self._content.last_checkpoint = -1  # so that a later launch does not handle this deletion again
 
     def _is_in_use(self) -> bool:
         if isinstance(self._directory, Path):  # in a bucket, the check can take 15 s
@@ -164,7 +173,7 @@ class Ledger:
         return Journal(Path(cache, "procguard", "trackers", name))
 
     def abandoned_entries(self, key: str, length: int) -> int:
-        """Return how many of a history's ``length`` entries were logged before the user last went back."""
+        """Return how many of a run's ``length`` logged entries are from before the user last went back."""
         count = self._content.abandoned.setdefault(key, 0)
         if count is None:
             count = length

@@ -1,9 +1,13 @@
 """Keeps Lightning's log directories, and stops it from taking the job's own files for another job's.
 
-``scope.patch`` calls each wrapper below with the job's ``Runs`` and Lightning's original method.
-``runs.ledger`` survives restarts, and remembers the versions and files that this job has created.
+Say that a job logs to ``version_0``, crashes at step 70, and resumes from step 60. Lightning would begin
+``version_1``. With these patches, it appends to the old ``metrics.csv``, where each row of steps 61 to 70
+suppresses its repeat. It also accepts the job's own checkpoints and ``config.yaml``.
 
-A *history* lists the entries that earlier processes have logged, and matches each repeat of one once.
+``scope.patch`` calls each wrapper below with the job's ``Runs`` and Lightning's original method.
+``runs.ledger`` is a mapping that survives restarts. Its ``next_key("x")`` returns "x #1", then "x #2", so the
+second logger of a restarted script finds what the second logger stored before. A *history* lists what earlier
+processes have written, and each ``match`` uses up one item from after the snapshot.
 """
 
 from __future__ import annotations
@@ -99,8 +103,8 @@ def _open_csv(runs: Runs, original: Method, writer: Any, log_dir: str) -> None:
             runs.ledger.add_file(CSV, writer.metrics_file_path)
             runs.ledger.set(key, True)
         rows = _continue_csv(writer) if is_own else []
-        runs.flushes[writer] = methodcaller("save")
-        runs.writers[writer] = runs.history(key, map(_identity, rows))
+        runs.flush_before_snapshot[writer] = methodcaller("save")
+        runs.history_by_writer[writer] = runs.history(key, map(_identity, rows))
 
 
 def _continue_csv(writer: Any) -> Iterable[dict[str, Any]]:
@@ -126,7 +130,7 @@ def _log_row(runs: Runs, original: Method, writer: Any, *args: Any, **kwargs: An
     original(writer, *args, **kwargs)
     with tolerating_errors(CSV):
         row = writer.metrics[-1]
-        if (history := runs.writers.get(writer)) and not runs.is_new(history, _identity(row)):
+        if (history := runs.history_by_writer.get(writer)) and not runs.is_new(history, _identity(row)):
             writer.metrics.pop()
 
 
@@ -146,11 +150,12 @@ def _is_name_taken(runs: Runs, original: Method, callback: Any, filepath: Any, t
     exists = original(callback, filepath, trainer)
     is_repeated = False
     with tolerating_errors(CHECKPOINT):
+        # A file that the callback already tracks is not left from a lost attempt, so its name stays taken.
         if trainer.is_global_zero and filepath not in (*callback.best_k_models, callback.last_model_path):
             history = runs.history(CHECKPOINT, runs.ledger.files(CHECKPOINT))
             is_repeated = history.match(absolute(filepath))
             if not (exists or is_repeated):
-                history.append()
+                history.append()  # counts the new file, so that the next snapshot lies after it
                 runs.ledger.add_file(CHECKPOINT, filepath)
     return exists and not trainer.strategy.broadcast(is_repeated)
 

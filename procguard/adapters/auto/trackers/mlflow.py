@@ -56,7 +56,7 @@ def _create_run(
     A script that has set a run ID does not get here.
     """
     key = runs.ledger.next_run_key(f"{TRACKER} run in experiment {experiment_id}")
-    runs.has_ended[key] = lambda: runs.ledger.get(key, {}).get("id") in runs.followers.get(ENDED_RUNS, ())
+    runs.has_ended[key] = lambda: runs.ledger.get(key, {}).get("id") in runs.tracker_state.get(ENDED_RUNS, ())
     with tolerating_errors("the job's earlier MLflow run"):
         earlier = runs.ledger.get(key)
         if earlier and client.get_run(earlier["id"]).info.lifecycle_stage == "active":
@@ -73,7 +73,7 @@ def _create_run(
 
 
 def _set_terminated(runs: Runs, original: Method, client: Any, run_id: str, *args: Any, **kwargs: Any) -> Any:
-    runs.followers.setdefault(ENDED_RUNS, set()).add(run_id)
+    runs.tracker_state.setdefault(ENDED_RUNS, set()).add(run_id)
     return original(client, run_id, *args, **kwargs)
 
 
@@ -140,11 +140,11 @@ def _nothing_pending(arguments: dict[str, Any]) -> Any:
 def _follower(runs: Runs, client: Any, run_id: str) -> _Run | None:
     """Return the ``_Run`` for an ID, creating it on first use, or None if that has failed."""
     key = f"{TRACKER} {run_id}"
-    if key not in runs.followers:
-        runs.followers[key] = None  # a failure is not retried in each step
+    if key not in runs.tracker_state:
+        runs.tracker_state[key] = None  # a failure is not retried in each step
         with tolerating_errors(TRACKER):
-            runs.followers[key] = _Run(runs, key, client, run_id)
-    return runs.followers.get(key)
+            runs.tracker_state[key] = _Run(runs, key, client, run_id)
+    return runs.tracker_state.get(key)
 
 
 class _Run:

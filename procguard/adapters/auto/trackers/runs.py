@@ -1,7 +1,13 @@
 """``Runs``: the tracker runs of this process, and their positions as a part of the job's state.
 
-A *run* is an experiment tracker's record, and its *position* is the number of entries logged so far. Each
-snapshot saves the positions. After a resume, only later entries can be logged a second time, and are dropped.
+A *run* is an experiment tracker's record. Say that a script logs one entry per step, and crashes at step 70:
+
+1. The snapshot of step 60 has called ``save``, which recorded the run's *position*: 60 entries.
+2. After the restart, the tracker's patch passes the 70 stored entries to ``history``. Each is reduced to its
+   *identity*, which is its step and the names of its metrics. ``load`` moves the history to position 60.
+3. The script repeats steps 61 to 70. For each, ``is_new`` uses up one stored entry with the same identity,
+   and the patch drops the repeat. Step 71 has no match, and is logged.
+
 The ``Ledger`` holds what must survive without a snapshot, such as the runs' IDs.
 """
 
@@ -29,9 +35,9 @@ class Runs:
 
     Attributes:
         histories: the entries of each open run, by a key that is the same after a restart.
-        writers: the history of each object that writes to a file.
-        flushes: the function to call on each such object before a snapshot.
-        followers: what a tracker's patch keeps about its runs, under keys that begin with its name.
+        history_by_writer: the history of each object that writes to a file.
+        flush_before_snapshot: the function that flushes each such object.
+        tracker_state: what a tracker's patch keeps about its runs, under keys that begin with its name.
         has_ended: a test for each run that may still be open, by its key in the ledger.
     """
 
@@ -40,9 +46,9 @@ class Runs:
     def __init__(self, directory: Location) -> None:
         self.ledger = Ledger(directory)
         self.histories: dict[str, History] = {}
-        self.writers = WeakKeyDictionary[Any, History]()
-        self.flushes = WeakKeyDictionary[Any, Callable[[Any], None]]()
-        self.followers: dict[str, Any] = {}
+        self.history_by_writer = WeakKeyDictionary[Any, History]()
+        self.flush_before_snapshot = WeakKeyDictionary[Any, Callable[[Any], None]]()
+        self.tracker_state: dict[str, Any] = {}
         self.has_ended: dict[str, Callable[[], bool]] = {}
         self._loaded: dict[str, int] = {}
         self._training: Training | None = None
@@ -64,10 +70,12 @@ class Runs:
         # snapshot.
         if self._training and self._training.is_repeating and history.length:
             return False
-        # Around the training of a finished job, the script may evaluate something else under the same names.
-        if (self._training or self.ledger.was_unfinished) and history.match(identity):
+        # Outside a training, only an interrupted job repeats itself. A finished job that is run again may
+        # evaluate something else under the same names.
+        may_repeat = self._training is not None or self.ledger.was_unfinished
+        if may_repeat and history.match(identity):
             return False
-        history.append()
+        history.append()  # only counts it, since only the entries of earlier processes can match
         return True
 
     @contextmanager
@@ -86,6 +94,7 @@ class Runs:
             raise
         finally:
             self._training = None
+            # With this, the next launch can detect that the user has deleted checkpoints.
             self.ledger.note_last_checkpoint(has_failed=has_failed)
 
     def script_ended(self) -> None:
@@ -101,9 +110,10 @@ class Runs:
 
         The steps before a snapshot do not run again, so their entries must leave the buffers now.
         """
-        for writer, flush in list(self.flushes.items()):
+        for writer, flush in list(self.flush_before_snapshot.items()):
             with tolerating_errors(type(writer).__name__):
                 flush(writer)
+        # A script may open one run per epoch. After a resume, its next run must not continue a closed one.
         for key in [key for key, has_ended in list(self.has_ended.items()) if has_ended()]:
             self.ledger.closed.add(key)
             del self.has_ended[key]
@@ -120,4 +130,7 @@ class Runs:
     def _move(self, key: str) -> None:
         """Move a history past the entries that the script does not repeat."""
         history = self.histories[key]
-        history.move_to(max(self._loaded.get(key, 0), self.ledger.abandoned_entries(key, history.length)))
+        before_snapshot = self._loaded.get(key, 0)
+        # If the user has gone back to an older checkpoint on purpose, the repeated steps are logged again.
+        before_going_back = self.ledger.abandoned_entries(key, history.length)
+        history.move_to(max(before_snapshot, before_going_back))

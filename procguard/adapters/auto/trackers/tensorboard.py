@@ -75,17 +75,19 @@ def _open(event_type: Any, runs: Runs, original: Method, writer: Any, *args: Any
             if os.path.dirname(event_file) == directory
         ]
         runs.ledger.add_file(TRACKER, path)
-        runs.flushes[writer] = _flush
-        runs.writers[writer] = runs.history(f"{TRACKER} {directory}", _identities_in(earlier, event_type))
+        runs.flush_before_snapshot[writer] = _flush
+        runs.history_by_writer[writer] = runs.history(
+            f"{TRACKER} {directory}", _identities_in(earlier, event_type)
+        )
 
 
 def _add_event(
     runs: Runs, original: Method, writer: Any, event: Any, step: Any = None, *args: Any, **kwargs: Any
 ) -> None:
     with tolerating_errors(TRACKER):
-        if history := runs.writers.get(writer):
+        if history := runs.history_by_writer.get(writer):
             if event.HasField("session_log"):  # the script's ``purge_step`` hides the earlier entries
-                del runs.writers[writer]
+                del runs.history_by_writer[writer]
             elif event.summary.value and not runs.is_new(history, _identity(event, step)):
                 return
     original(writer, event, step, *args, **kwargs)

@@ -1,8 +1,13 @@
 """Continues the runs of Weights & Biases, whether a framework or the script calls ``wandb.init``.
 
-``scope.patch`` calls the wrappers with the job's ``Runs`` and the original function. A restarted script
-resumes the run whose ID is in ``runs.ledger``. Each call of ``log`` is also copied to a file. From that copy,
-the next process sends the rows that were lost, and recognizes the calls that the script repeats.
+``scope.patch`` calls the wrappers with the job's ``Runs`` and the original function. Say that a script calls
+``log({"loss": x})`` in each step, and is killed at step 70. wandb has stored 65 rows, and the snapshot is of
+step 60. After the restart:
+
+1. ``_init`` resumes the run whose ID is in ``runs.ledger``, a mapping that survives restarts.
+2. ``_Run`` reads the *journal*, a file with a copy of each call, and sends the 5 lost rows.
+3. The script repeats 10 steps, whose calls ``runs.is_new`` rejects. It compares only steps and names, so
+   these calls all look the same. But each of the 10 calls after the snapshot suppresses just one repeat.
 """
 
 from __future__ import annotations
@@ -56,7 +61,7 @@ def _init(runs: Runs, original: Method, *args: Any, **kwargs: Any) -> Any:
             for name in ("fork_from", "resume_from"):  # the first process has done that
                 arguments.pop(name, None)
             run = original(**{**arguments, "id": earlier, "resume": "allow"})
-            runs.followers.setdefault(RESUMED_CONFIGS, []).append(run.config)
+            runs.tracker_state.setdefault(RESUMED_CONFIGS, []).append(run.config)
     if run is None:
         run = original(*args, **kwargs)
     with tolerating_errors(TRACKER):
@@ -79,7 +84,7 @@ def _allow_config_change(runs: Runs, original: Method, config: Any, *args: Any, 
 
     A resumed run has its earlier config, and wandb raises an error if a time or a host in it changes.
     """
-    if any(config is resumed for resumed in runs.followers.get(RESUMED_CONFIGS, ())):
+    if any(config is resumed for resumed in runs.tracker_state.get(RESUMED_CONFIGS, ())):
         # Keep the key and the value. A third argument would be ``allow_val_change``.
         args = args[:2]
         kwargs = kwargs | {"allow_val_change": True}
@@ -128,6 +133,8 @@ class _Run:
         self._row = self._continue_offline(key, run) if run.offline else int(run.step)
         """The next row of the run. Calls of ``log`` add to one row until one of them commits it."""
         lost: list[_Call] = []
+        # A new history reads the whole journal, which fills ``lost``. If this process has opened the run
+        # before, the history exists, and nothing is read or sent again.
         self._history = runs.history(key, self._read_journal(lost))
         self._is_continued = self._history.length > 0
         for call in lost:
@@ -157,10 +164,10 @@ class _Run:
 
     def log(self, data: Any, step: Any = None, commit: bool | None = None) -> None:
         with tolerating_errors(TRACKER):
+            # An empty call matters only if it can commit a row. The run may also outlive its job's ``scope``.
             if isinstance(data, Mapping) and (data or self._is_row_open) and scope.runs() is self._runs:
                 values = {"_timestamp": time.time()} | _plain_values(data)
-                steps = [step, *map(values.get, FRAMEWORK_STEPS)]
-                identity = hashlib.blake2b(repr([steps, sorted(data)]).encode(), digest_size=8).hexdigest()
+                identity = _identity(data, values, step)
                 if not self._runs.is_new(self._history, identity):
                     return
                 axes = self._axes.missing_from(data)
@@ -178,6 +185,12 @@ class _Run:
         if call.row >= self._row:  # wandb ignores an earlier step
             self._row = call.row + 1 if call.commit else call.row
             self._is_row_open = not call.commit
+
+
+def _identity(data: Mapping[Any, Any], values: dict[str, Any], step: Any) -> str:
+    """Return a digest of a call's steps and names. Its other values, such as timings, vary in a repeat."""
+    steps = [step, *map(values.get, FRAMEWORK_STEPS)]
+    return hashlib.blake2b(repr([steps, sorted(data)]).encode(), digest_size=8).hexdigest()
 
 
 def _plain_values(data: Mapping[Any, Any]) -> dict[str, Any]:
