@@ -10,8 +10,9 @@ of ``quorum`` and ``vote`` calls:
 - The *round* number, which counts step attempts, including retries (``RoundCounter``).
 - The ID of the quorum that committed the rank's current weights (``StateOrigin``).
 
-Two parts of ProcGuard's own Manager are reused: ``StepMachine`` decides whether the last quorum can be
-reused, and ``FencedAbort`` aborts a quorum when a member fails.
+In each step, torchft calls ``quorum``, all-reduces, and calls ``vote``. While steps commit, ``quorum`` reuses
+the last quorum without the lighthouse. The protocol calls that a *standing* quorum (``can_stand``). When a
+peer crashes, ``FencedAbort`` aborts the all-reduce, the vote fails, and the next call requests a new quorum.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
+from enum import Enum, auto
 from typing import NamedTuple, Protocol
 
 from procguard.adapters.torchft.connect import become_member
@@ -115,7 +117,7 @@ class RankMember:
         return self._entered.quorum if self._entered is not None else None
 
     def quorum(self, request: QuorumRequest, timeout_s: float) -> QuorumResult:
-        """Join the next quorum with all ranks of the group, or reuse the cached quorum.
+        """Join the next quorum with all ranks of the group, or reuse the last one.
 
         Raises:
             QuorumTimeout, LighthouseRejected: no quorum formed.
@@ -123,30 +125,18 @@ class RankMember:
         """
         with self._lock:
             membership = self._member()
-            machine = self._machine
             last = self._entered
             membership.check_group()
             begun = self._collectives.begun if self._collectives is not None else 0
-            if machine.round is not None and last is not None:
-                # Reuse requires an all-reduce in the last step, which shows that the peers are still
-                # training.
-                machine.round.has_reduced = begun > last.begun
-            # After a failure, or a jump in the step such as from a checkpoint, the last quorum must not be
-            # reused.
-            if request.commit_failures or request.step != self._origin.step:
-                machine.state_replaced()
-            # Any change in the request also prevents reuse, except in the two fields that may differ in every
-            # step.
-            terms = QuorumTerms(settings=request._replace(step=0, checkpoint_metadata=""))
-            is_valid = membership.is_lease_valid() and self._abort.can_reuse(request.step)
-            current_round = machine.next_round(terms, timedelta(seconds=timeout_s), is_valid=is_valid)
-            # The quorum is reused without a request, but the round must still be counted.
-            if current_round.quorum is not None:
+            current_round = self._next_round(membership, request, begun, timeout_s)
+            if (quorum := current_round.quorum) is not None:
+                # The quorum is reused without a request, but the round must still be counted.
                 self._rounds.for_quorum()
                 self._rounds.mark_quorum_formed()
-            quorum = current_round.quorum or self._request_with_retry(current_round, request)
-            current_round.quorum = quorum
-            machine.begin(current_round, self._clock())
+            else:
+                quorum = self._request_with_retry(current_round, request)
+                current_round.quorum = quorum
+            self._machine.begin(current_round, self._clock())
             membership.update_status(step=request.step, phase=Phase.COMPUTE)
             if last is not None and is_same_standing_quorum(quorum, last.quorum):
                 # The steps that a reused quorum lists are stale.
@@ -158,6 +148,28 @@ class RankMember:
             self._entered = _EnteredQuorum(quorum, result, begun, self._clock())
             self._origin.enter(quorum, result)
             return result
+
+    def _next_round(
+        self, membership: Membership, request: QuorumRequest, begun: int, timeout_s: float
+    ) -> Round:
+        """Have ``StepMachine`` decide whether the last quorum can be reused, which needs all four conditions.
+
+        If so, the round of a single rank already has its ``quorum``. Several ranks must agree, so they only
+        get ``can_reuse``, and propose that in a request which their group answers without the lighthouse.
+        """
+        machine = self._machine
+        last = self._entered
+        # 1. The last step ran an all-reduce, which shows that the peers are still training.
+        if machine.round is not None and last is not None:
+            machine.round.has_reduced = begun > last.begun
+        # 2. No commit has failed, and the step has not jumped, as it does when a checkpoint is loaded.
+        if request.commit_failures or request.step != self._origin.step:
+            machine.state_replaced()
+        # 3. The request is unchanged, except in the two fields that may differ in every step.
+        terms = QuorumTerms(settings=request._replace(step=0, checkpoint_metadata=""))
+        # 4. The quorum has neither expired nor been invalidated.
+        is_valid = membership.is_lease_valid() and self._abort.can_reuse(request.step)
+        return machine.next_round(terms, timedelta(seconds=timeout_s), is_valid=is_valid)
 
     def _request_with_retry(self, current_round: Round, request: QuorumRequest) -> Quorum:
         """Request a quorum, and handle the race in which a peer fails just as the quorum forms.
@@ -187,7 +199,7 @@ class RankMember:
             incarnation=membership.incarnation,
             round=self._rounds.for_quorum(),
             step=request.step,
-            committed_in=self._origin.committed_in(request.step),
+            committed_in=self._origin.move_to(request.step),
             world_size=group.world_size,
             address=group.address,
             shrink_only=request.shrink_only,
@@ -246,38 +258,45 @@ class RankMember:
             self._membership.call_later(delay_s, call)
 
 
+class _RoundPhase(Enum):
+    OPEN = auto()
+    HAS_QUORUM = auto()
+    DECIDED = auto()
+
+
 class RoundCounter:
     """Generates round numbers. A round is one attempt at a step: a quorum request, then a commit vote.
 
     Ranks that make the same calls get the same numbers without communicating. The retry of a failed call gets
-    the same number, so a rank that retries stays in sync with the others.
+    the same number, so a rank that retries stays in sync with the others::
+
+        call     quorum (times out)   quorum   vote   quorum   quorum   vote   vote
+        number   1                    1        1      2        3        3      4
     """
 
     def __init__(self) -> None:
         self._number = 0
-        self._formed = True
-        self._decided = True
+        self._phase = _RoundPhase.DECIDED
 
     def for_quorum(self) -> int:
-        if self._formed or self._decided:
+        if self._phase is not _RoundPhase.OPEN:
             self._next()
         return self._number
 
     def mark_quorum_formed(self) -> None:
-        self._formed = True
+        self._phase = _RoundPhase.HAS_QUORUM
 
     def for_vote(self) -> int:
-        if self._decided:
+        if self._phase is _RoundPhase.DECIDED:
             self._next()
         return self._number
 
     def mark_vote_done(self) -> None:
-        self._decided = True
+        self._phase = _RoundPhase.DECIDED
 
     def _next(self) -> None:
         self._number += 1
-        self._formed = False
-        self._decided = False
+        self._phase = _RoundPhase.OPEN
 
 
 class StateOrigin:
@@ -294,8 +313,8 @@ class StateOrigin:
         self._peer_version: tuple[int, int] | None = None
         self._quorum_id = 0
 
-    def committed_in(self, step: int) -> int:
-        """Return the ID of the quorum that committed ``step``, or 0 if unknown."""
+    def move_to(self, step: int) -> int:
+        """Adopt the step that torchft reports. Return the ID of the quorum that committed it, or 0."""
         if step != self.step and self._peer_version is not None:
             peer_step, _ = self._peer_version
             if peer_step == step:

@@ -149,7 +149,7 @@ class SimulatedRank:
 
     def step(self, number: int, step: int, *, source: Participant | None = None, ok: bool = True) -> int:
         """Run one step in quorum ``number``. Return the ``committed_in`` that the rank reported."""
-        claimed = self.progress.committed_in(step)
+        claimed = self.progress.move_to(step)
         members = (member("me", step),) + ((source,) if source else ())
         result = QuorumResult(recover_src_replica_rank=1 if source else None)
         self.progress.enter(quorum(*members, number=number), result)
@@ -169,20 +169,20 @@ def test_a_healed_rank_reports_the_commit_quorum_id_of_its_source_until_it_commi
     rank = SimulatedRank()
     rank.step(1, 0)
     rank.step(5, 1, source=member("other", 8, committed_in=77), ok=False)
-    assert rank.progress.committed_in(8) == 77  # the heal succeeded, although the step did not commit
+    assert rank.progress.move_to(8) == 77  # the heal succeeded, although the step did not commit
     rank.step(6, 8, source=member("other", 9, committed_in=88))
-    assert rank.progress.committed_in(10) == QuorumId(1, 6).packed
+    assert rank.progress.move_to(10) == QuorumId(1, 6).packed
 
 
 def test_a_rank_keeps_reporting_its_own_commit_quorum_id_if_healing_fails() -> None:
     rank = SimulatedRank()
     rank.step(1, 0)
     rank.step(5, 1, source=member("other", 8, committed_in=77), ok=False)
-    assert rank.progress.committed_in(1) == QuorumId(1, 1).packed
+    assert rank.progress.move_to(1) == QuorumId(1, 1).packed
 
 
 def test_the_commit_quorum_id_resets_to_0_if_the_step_jumps_because_a_checkpoint_was_loaded() -> None:
     rank = SimulatedRank()
     rank.step(1, 0)
-    assert rank.progress.committed_in(40) == 0
+    assert rank.progress.move_to(40) == 0
     assert rank.progress.step == 40
