@@ -3,7 +3,7 @@
 A *quorum* is the set of replicas that currently train together. The group is reconfigured for each new
 quorum, and quorum IDs only increase. The ID acts as a fencing token: ``abort(quorum_id)`` fails all pending
 and future operations of that quorum, and of no other. An aborted operation wakes its waiters and never writes
-to the caller's buffers.
+to the caller's buffers, unless the caller has allowed that with ``in_place``.
 """
 
 from __future__ import annotations
