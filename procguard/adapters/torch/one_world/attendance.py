@@ -1,12 +1,22 @@
 """Ends the steps of an epoch loop whose ranks have passes of different lengths.
 
-Ending a step is a collective. A rank whose pass is over is *absent*: it requests no more batches, and may
-wait for its peers in a collective of the script, such as that of DDP's ``join()``. So a peer whose vote is
-late *calls* through the job's store, and a thread of the absent rank answers by discarding the vote. That
-step is skipped, which means that it is not saved.
+A *pass* is one iteration over the training loader. A step ends at the request for the next batch, with the
+*vote*: an all-reduce in which the ranks decide whether to save it. A rank that has no next batch is *absent*,
+and would make that vote hang. Suppose that rank 0 has 3 batches and rank 1 has 5, inside DDP's ``join()``:
 
-A *pass* is one iteration over the training loader. The *vote* is the all-reduce in which the ranks decide
-after each step whether to save it. ``EpochLoop`` calls ``leave`` and ``come_back`` around each absence.
+1. Both ranks end steps 1 and 2 (``end_step``).
+2. Rank 0 runs out of batches (``leave``). It starts a thread, and waits for rank 1 in ``join()``.
+3. Rank 1 votes on step 3. The vote is late, so rank 1 writes a *call* to the job's store.
+4. Rank 0's thread answers with a vote that *discards* the step. The step stays trained, but is *skipped*: no
+   rank saves it. The same happens to step 4.
+5. Rank 1 runs out of batches too. All ranks have now left, at different steps, so the epoch was *uneven*.
+6. Both begin the next epoch (``come_back``), and end one step together. It gets the higher number, 5.
+
+Without ``join()``, rank 0 begins its next epoch while rank 1 still trains, and DDP pairs their batches. The
+ranks are never all absent, so their step counts stay equal. Once it is back, rank 0 skips the steps that its
+thread has discarded, and then votes again.
+
+``EpochLoop`` makes these calls. ``_AbsenceCounter`` tells the two cases apart.
 """
 
 from __future__ import annotations
@@ -30,7 +40,7 @@ from procguard.errors import ReplicaGroupLost
 from procguard.system.threads import start_thread
 
 FIRST_STEPS = 2
-"""Before their vote, these steps have collectives that an absent rank could not answer."""
+"""In these steps, the resume check may run collectives before the vote. An absent rank cannot answer them."""
 CALL_KEYS = 16
 """Reusing a few keys keeps the store from growing with each slow step."""
 INTERVAL_MIN_S = 0.002
@@ -50,9 +60,47 @@ class _Absence(NamedTuple):
     step: int
 
     @property
-    def counters(self) -> tuple[str, str]:
-        """The keys that count the absent ranks of this epoch, and those among them with the same step."""
-        return f"absent/{self.epoch}", f"absent/{self.epoch}/{self.step}"
+    def epoch_key(self) -> str:
+        return f"absent/{self.epoch}"
+
+    @property
+    def step_key(self) -> str:
+        return f"absent/{self.epoch}/{self.step}"
+
+
+class _AbsenceCounter:
+    """Counts the absent ranks in the job's store, per epoch and per step at which they have left."""
+
+    def __init__(self, store: dist.Store, world_size: int) -> None:
+        self._store = store
+        self._world_size = world_size
+        self.own: _Absence | None = None
+        """Where this rank has left, while it is counted."""
+
+    def add(self, absence: _Absence) -> None:
+        self.own = absence
+        with suppress(RuntimeError):
+            # In this order, a peer that finds all ranks in the epoch's count also finds them in the steps'.
+            self._store.add(absence.step_key, 1)
+            self._store.add(absence.epoch_key, 1)
+
+    def remove(self, votes: int) -> int | None:
+        """Stop counting this rank. Return the epoch that it had left if that was uneven, and else None."""
+        absence, self.own = self.own, None
+        assert absence is not None
+        store = self._store
+        with suppress(RuntimeError):
+            absent = store.add(absence.epoch_key, 0)
+            at_same_step = store.add(absence.step_key, 0)
+            is_uneven = absent == self._world_size and at_same_step < absent
+            # Only the first rank to return sees the full counts, so it decides for all: ``compare_set``
+            # writes only an unset key, and returns the stored value. ``votes`` gives each decision a new key.
+            decision = store.compare_set(f"different/{absence.epoch}/{votes}", "", str(is_uneven))
+            store.add(absence.epoch_key, -1)
+            store.add(absence.step_key, -1)
+            if decision == b"True":
+                return absence.epoch
+        return None
 
 
 class Attendance:
@@ -69,9 +117,11 @@ class Attendance:
         self._session = session
         self._ranks = session.ranks
         self._store = None
+        self._absences: _AbsenceCounter | None = None
         if self._ranks.size > 1:
             name = self._ranks.gather(uuid.uuid4().hex)[0]  # a store can outlive an attempt
             self._store = dist.PrefixStore(f"procguard/attendance/{name}", internals.default_store())
+            self._absences = _AbsenceCounter(self._store, self._ranks.size)
         self.has_skipped = False
         self._pid = os.getpid()
         self._votes = 0
@@ -82,12 +132,11 @@ class Attendance:
         self._ended_steps = 0
         self._skips_until = -1
         """Steps up to this one are skipped without a vote, because the peers have already passed them."""
-        self._has_begun_pass = False
-        """Whether this rank is in a pass that may be an evaluation, during which it still answers calls."""
+        self._is_in_undecided_pass = False
+        """Whether this rank has begun a pass that may turn out to be an evaluation or a training pass."""
         self._left_at_step = 0
         self._uneven_epoch: int | None = None
         """The epoch that all ranks have left at different steps, until they end a step together."""
-        self._absence: _Absence | None = None
         self._thread: threading.Thread | None = None
         self._lock = threading.Lock()
         self._is_back = threading.Event()
@@ -101,7 +150,7 @@ class Attendance:
         if step <= self._skips_until:
             session.skip_step(step)
             return
-        session.is_vote_discarded()  # collects the thread's last vote
+        session.collect_discarded_vote()  # the thread does not wait for its last vote
         self._votes += 1
         self._uneven_epoch = None
         before = session.step
@@ -151,36 +200,41 @@ class Attendance:
         """This rank's training pass is over. Answer its peers' calls until ``come_back``."""
         if self._store is None or os.getpid() != self._pid:  # a loader's worker has copies of the iterators
             return
-        if self._absence is None:
-            self._absence = _Absence(epoch, step)
+        assert self._absences is not None
+        if self._absences.own is None:
             self._left_at_step = step
-            with suppress(RuntimeError):
-                for key in reversed(self._absence.counters):  # a full count implies that the other is final
-                    self._store.add(key, 1)
+            self._absences.add(_Absence(epoch, step))
         if self._is_back.is_set():
             self._is_back = threading.Event()
             self._thread = start_thread("procguard-attendance", self._answer, self._store, self._is_back)
 
     def come_back(self, epoch: int, step: int, *, may_evaluate: bool) -> bool:
-        """This rank reads a loader again. A pass that ``may_evaluate`` ends no step before it has trained.
+        """Record that this rank reads a loader again. Return whether all ranks must now end a step together.
 
-        Returns True if all ranks now end a step, in place of the last ones of an earlier, uneven epoch.
+        That is so at the start of the epoch after an uneven one. A pass that ``may_evaluate`` casts no vote
+        until it trains, so the thread keeps answering calls during it.
         """
-        self._has_begun_pass = may_evaluate
+        self._is_in_undecided_pass = may_evaluate
         if not may_evaluate:
             self._stop_answering()
-        absence, self._absence = self._absence, None
-        if absence is not None and self._have_all_left_at_different_steps(absence):
-            # The peers' further steps were their own, so this rank must not wait until it has trained them.
-            self._stop_answering()
-            self._skips_until = step
-            self._uneven_epoch = absence.epoch
-            self.has_skipped = True
+        if self._absences is not None and self._absences.own is not None:
+            uneven_epoch = self._absences.remove(self._votes)
+            if uneven_epoch is not None:
+                self._record_uneven_epoch(uneven_epoch, step)
+        # A pass in the uneven epoch itself, such as its validation, is too early for the common step.
         if self._uneven_epoch is None or self._uneven_epoch == epoch:
             return False
-        self._skips_until = -1
+        self._skips_until = -1  # no rank may skip the common step
         self._uneven_epoch = None
         return True
+
+    def _record_uneven_epoch(self, epoch: int, own_step: int) -> None:
+        self._stop_answering()
+        # This rank will not catch up with its peers. If it trains again in this epoch, its next step needs a
+        # vote, even though the thread has discarded a peer's step with that number.
+        self._skips_until = own_step
+        self._uneven_epoch = epoch
+        self.has_skipped = True
 
     def close(self) -> None:
         """Training is over, so this rank takes part in every further vote itself."""
@@ -189,25 +243,12 @@ class Attendance:
         if self._thread is not None:
             self._thread.join(CLOSE_TIMEOUT_S)
 
-    def _have_all_left_at_different_steps(self, absence: _Absence) -> bool:
-        """End the absence. The first rank to return decides for all, before it lowers the counts."""
-        store = self._store
-        assert store is not None
-        with suppress(RuntimeError):
-            absent, at_this_step = (store.add(key, 0) for key in absence.counters)
-            # True if all ranks are absent, and some have left at another step than this rank.
-            proposal = str(at_this_step < absent == self._ranks.size)
-            # This writes only if the key is unset, and returns the stored value either way.
-            decision = store.compare_set(f"different/{absence.epoch}/{self._votes}", "", proposal)
-            for key in absence.counters:
-                store.add(key, -1)
-            return bool(decision == b"True")
-        return False
-
     def _stop_answering(self) -> None:
         if not self._is_back.is_set():
             with self._lock:
                 self._is_back.set()
+
+    # --- on the thread of an absent rank ------------------------------------------------------------
 
     def _answer(self, store: dist.Store, is_back: threading.Event) -> None:
         """Poll the store for calls, ever less often, until this rank is back. Runs on its own thread."""
@@ -221,8 +262,10 @@ class Attendance:
 
     def _discard(self, call: _Call, is_back: threading.Event) -> None:
         """Answer a call by discarding its vote, unless the training thread comes back to cast it."""
-        if self._has_begun_pass and call.step > self._left_at_step:
-            self._has_begun_pass = False
+        # The peer has trained a further step. If the new pass trains too, this rank is about to vote on that
+        # step itself. Wait for that only once, so that an evaluation does not delay each step of the peer.
+        if self._is_in_undecided_pass and call.step > self._left_at_step:
+            self._is_in_undecided_pass = False
             is_back.wait(FIRST_UPDATE_S)
         with self._lock:
             if not is_back.is_set():

@@ -1,17 +1,28 @@
 """``Session``: resumes one ``JobState``, and saves it until training ends or is told to stop.
 
-``Checkpointer`` and the trainer front ends each use one per training. It connects the ``Snapshotter`` with
-the NaN watch, the resume check, stop signals and Ctrl-C. In each step, the ranks *vote*: an all-reduce of a
-few flags decides whether they all save or stop.
+``Checkpointer`` and the trainer front ends each use one per training, and make these calls::
 
-A front end calls ``finish_resume`` once. In each step, it calls ``batch_fetched``, optionally ``vote``, and
-``end_step``. A rank that has run out of batches *discards* the vote (see ``attendance``), and then no rank
-saves that step.
+    session = Session(...)          # loads the newest state
+    session.finish_resume()
+    for batch in loader:
+        session.batch_fetched(batch)
+        session.vote(step)          # optional: starts the all-reduce that decides whether to save or stop
+        optimizer.step()            # a hook waits for the copy of the last snapshot
+        session.end_step(step)      # may take a snapshot, or save and exit
+    session.close()
 
-``NanWatch`` keeps NaN weights from being saved. ``ResumeCheck`` compares a repeated step with its
-fingerprint. ``ScriptNumbers`` warns of variables that a restart has reset, and ``DeviceWaits`` measures
-stragglers. The first Ctrl-C is *pending* until the step ends. A second one is *urgent*, and skips the final
-checkpoint.
+A rank that has run out of batches calls ``discard_vote`` instead, and then no rank saves that step.
+
+How training ends decides what is written to disk:
+
+- ``close``, a stop signal or the first Ctrl-C: the live state. The last two wait for the end of the step.
+- ``close`` between an update and its ``end_step``: the newest snapshot, as the live state is inconsistent.
+- ``close_after_error``: the newest snapshot, unless the launcher holds it.
+- A second Ctrl-C: nothing.
+- The exit of a script that has not closed: as for ``close`` or an error, without waiting for other ranks.
+
+``Snapshotter`` does the saving. The other members only observe: ``NanWatch`` the weights, ``ResumeCheck`` a
+repeated step, ``ScriptNumbers`` the variables that a restart has reset, and ``DeviceWaits`` stragglers.
 """
 
 from __future__ import annotations
@@ -230,9 +241,10 @@ class Session:
         step = max(self.step + 1, step)
         self._nan.step_ended(step)
         report_progress(self._earlier_steps + step)
+        # Edited settings are logged once: at the first update, the end of a step or the close.
         self._settings.report()
         self._ctrl_c.step_ended()
-        self._updates.is_unsaved = False
+        self._updates.is_mid_step = False
         self.vote(step)
         if self.is_vote_discarded():
             self.skip_step(step)
@@ -241,18 +253,20 @@ class Session:
         is_stopping = self._snapshots.step_ended(step)
         self._check.step_ended()
         # The copy may continue only if a hook can make the next update wait for it.
-        if not (copies_in_background and self._updates.are_visible):
+        if not (copies_in_background and self._updates.are_hooked):
             self._snapshots.wait()
-        if not is_stopping:
-            return
-        # The vote has one flag for both causes. A stop request exits, and Ctrl-C (below) raises in the
-        # script.
+        if is_stopping:
+            self._save_and_stop(step)
+
+    def _save_and_stop(self, step: int) -> None:
+        """Write a checkpoint. Then exit after a stop request, or raise ``KeyboardInterrupt`` after Ctrl-C."""
+        # The vote has one flag for both causes.
         if any(self.ranks.gather(self._wants_stop)):
             self._snapshots.announce_stop()
             with suppress(SystemExit):  # from the script's own signal handler
                 self._close(has_failed=False)
             raise SystemExit(STOPPED)
-        self._nan.may_save(step, is_last=True)
+        self._nan.check_weights(step, is_last=True)
         with pause_progress("checkpoint"):
             self._ctrl_c.save_and_raise(
                 partial(self._snapshots.finish, step, has_failed=False, wait_for_ranks=True)
@@ -260,11 +274,15 @@ class Session:
 
     def discard_vote(self) -> None:
         """Let the other ranks continue without saving their step. This does not wait for them."""
-        # Collect the previous vote before the next one begins.
-        self.is_vote_discarded()
+        self.collect_discarded_vote()
         self._snapshots.vote(None)
 
+    def collect_discarded_vote(self) -> None:
+        """Wait for the all-reduce of an earlier ``discard_vote``, if any, so that the next vote can begin."""
+        self._snapshots.is_vote_discarded()
+
     def is_vote_discarded(self) -> bool:
+        """Wait for the vote. If a rank has discarded it, end it and return True."""
         return self._snapshots.is_vote_discarded()
 
     def skip_step(self, step: int) -> None:
@@ -309,8 +327,8 @@ class Session:
         updates = self._updates
         is_complete = error is None and not (self._wants_stop or self._ctrl_c.was_raised)
         # Without optimizer hooks, the error may have interrupted an update, so assume that it has.
-        updates.is_unsaved |= isinstance(error, Exception) and not updates.are_visible
-        if isinstance(error, Exception) and not (self._is_closed or updates.is_unsaved):
+        updates.is_mid_step |= isinstance(error, Exception) and not updates.are_hooked
+        if isinstance(error, Exception) and not (self._is_closed or updates.is_mid_step):
             warn_of_unfinished_step(self.step)
         self._close(has_failed=self._ctrl_c.is_urgent, is_complete=is_complete)
         self._ctrl_c.raise_if_pending()
@@ -320,7 +338,10 @@ class Session:
         self._ctrl_c.raise_if_pending()
 
     def close_after_exit(self) -> None:
-        """Close after a ``SystemExit``. A nested Lightning trainer answers a stop signal with status 0."""
+        """Close after a ``SystemExit``, and exit with ``STOPPED`` if a stop signal has caused it.
+
+        A nested Lightning trainer answers that signal with status 0, so the job would seem to have finished.
+        """
         is_stopped = self._was_signaled and not self._is_closed
         if is_stopped:
             self._snapshots.announce_stop()
@@ -334,49 +355,55 @@ class Session:
             finish_at_exit(partial(self._close, waits=False), "checkpointer.close()")
 
     def _close(self, *, has_failed: bool, waits: bool = True, is_complete: bool = False) -> None:
+        """Write the final checkpoint, once. ``has_failed`` means an exception or a second Ctrl-C."""
         if self._is_closed or os.getpid() != self._pid:
             return
         self._is_closed = True
-        is_updating = self._updates.is_unsaved
+        is_mid_step = self._updates.is_mid_step
         set_hang_timeout(self, 0.0)
         self._check.close(has_failed=has_failed or isinstance(sys.exc_info()[1], Exception))
         if not has_failed:
             self._settings.report()
-            self._nan.may_save(self.step + 1 if is_updating else self.step, is_last=True)
-        elif self._ctrl_c.is_pending and not is_updating:  # Ctrl-C may have ended a loader's workers
+            self._nan.check_weights(self.step + 1 if is_mid_step else self.step, is_last=True)
+        elif self._ctrl_c.is_pending and not is_mid_step:
+            # Ctrl-C may have caused the error, by ending a loader's workers. So save the live state as it has
+            # announced, but do not count on the other ranks.
             warn_of_unfinished_step(self.step)
-            has_failed = waits = False
-        if is_updating and not has_failed:
+            has_failed = False
+            waits = False
+        if is_mid_step and not has_failed:
             _log.warning("The last update is not saved; call end_step() before you leave the loop")
         try:
-            if not (has_failed and self._ctrl_c.is_urgent):
+            is_second_ctrl_c = has_failed and self._ctrl_c.is_urgent
+            if not is_second_ctrl_c:
                 with pause_progress("checkpoint"):
-                    # After an update whose step has not ended, the live state is inconsistent. None saves the
-                    # newest snapshot instead.
-                    step = None if is_updating else self.step
                     self._snapshots.finish(
-                        step,
+                        None if is_mid_step else self.step,  # None selects the newest snapshot
                         has_failed=has_failed,
                         wait_for_ranks=waits,
-                        is_complete=is_complete and step is not None,
+                        is_complete=is_complete and not is_mid_step,
                     )
         finally:
-            atexit.unregister(self._at_exit)
-            self._nan.close()
-            self._updates.close()
-            self._device_waits.close()
-            self._ctrl_c.close()
-            self._timer.cancel()
-            self._snapshots.close()
-            self.signals.close()
+            self._release()
+
+    def _release(self) -> None:
+        atexit.unregister(self._at_exit)
+        self._nan.close()
+        self._updates.close()
+        self._device_waits.close()
+        self._ctrl_c.close()
+        self._timer.cancel()
+        self._snapshots.close()
+        self.signals.close()
 
 
 class _Updates:
     """Makes each optimizer step wait for the background copy of the last snapshot.
 
     Attributes:
-        are_visible: False for an engine, which writes through ``.data`` and may skip ``optimizer.step``.
-        is_unsaved: whether the weights may have been updated since the last step ended.
+        are_hooked: whether a hook precedes each update. False for an engine such as DeepSpeed, which
+            writes through ``.data`` and may skip ``optimizer.step``.
+        is_mid_step: whether the weights may have been updated since the last step ended.
     """
 
     def __init__(self, state: JobState, snapshots: Snapshotter, settings: ScriptSettings) -> None:
@@ -392,8 +419,8 @@ class _Updates:
         for optimizer in optimizers:
             with suppress(AttributeError):  # a wrapper, such as ``PostLocalSGDOptimizer``, has no hooks
                 self._hooks.append(optimizer.register_step_pre_hook(self._before_update))
-        self.are_visible = 0 < len(self._hooks) == len(optimizers)
-        self.is_unsaved = False
+        self.are_hooked = 0 < len(self._hooks) == len(optimizers)
+        self.is_mid_step = False
         self._trains_model = WeakKeyDictionary[Any, bool]()
         self._hooks.append(register_optimizer_step_pre_hook(self._before_any_update))
 
@@ -405,12 +432,15 @@ class _Updates:
     def _before_update(self, *_: Any) -> None:
         self._snapshots.wait()
         self._settings.report()
-        self.is_unsaved = True
+        self.is_mid_step = True
 
     @internals.outside_of_dynamo
     def _before_any_update(self, optimizer: Any, *_: Any) -> None:
-        """Also wait in optimizers that were not passed, because the changes of a fused one are invisible."""
-        self.is_unsaved |= not self.are_visible
+        """Also wait in an optimizer of the model that the script has not passed.
+
+        A fused one does not advance the version counters that would mark its tensors for an early copy.
+        """
+        self.is_mid_step |= not self.are_hooked
         if optimizer not in self._trains_model:
             own = set(map(id, self._model.parameters()))
             self._trains_model[optimizer] = not own.isdisjoint(map(id, parameters_of(optimizer)))

@@ -1,39 +1,48 @@
 """The front end behind ``Checkpointer(loader=...)``: counts a script's epochs, and ends its steps.
 
-A step ends when the loop requests the first batch after an update. The last step of an epoch therefore
-includes the validation and the top of the next epoch. A resume runs that top again, and undoes its effects.
+``ScriptLoaders`` intercepts the loader, and ``Updates`` hooks the optimizers. They call this module::
 
-``ScriptLoaders`` reports the script's requests for batches, and ``Updates`` its optimizer steps.
-``EpochMachine`` keeps the phase and the counters. ``Attendance`` ends each step together with the other
-ranks, whose *passes* (iterations over the loader) may have other lengths. While ``loaders.saved`` is set, a
-resumed script has not yet returned to its saved batch.
+    for epoch in checkpointer.epochs(10):   # _run: _end_epoch, _begin_epoch, and finally _finish
+        sampler.set_epoch(epoch)            # the *top* of the epoch
+        for batch in loader:                # pass_continues, end_step, batch_fetched; or pass_ended
+            loss(batch).backward()
+            optimizer.step()                # _updated
+        validate()
 
-``Session`` saves and loads the job's state, and calls ``save`` and ``load`` for this part. ``step`` counts
-this rank's updates, and ``_job_step`` adds those that only its peers have trained. ``session.step`` is the
-last step that all ranks have ended together. ``ForgottenState`` only warns of objects that are not saved.
+A step ends, and may be saved, at the first request for a batch after its update. So an epoch's last step
+includes the validation and the next top. ``Attendance`` ends it together with the other ranks, whose *passes*
+(iterations over the loader) may have other lengths. ``EpochMachine`` keeps the counters.
+
+To resume at batch 40 of epoch 3, ``Session`` calls ``load``, and ``epochs`` begins at 3. The script repeats
+the top. At its first request, ``returning`` undoes the top's effects, and the loader moves to batch 40.
+
+How the loop ends decides what is saved:
+
+- After the last epoch, ``_finish`` writes the live state.
+- After ``break`` or ``return``, ``leave`` does too, and records that a restart must not train further.
+- After an exception, ``close_after_error`` keeps only the newest snapshot. ``leave`` does the same after a
+  stop signal, or after a caught exception in the middle of a step. So does ``_at_exit`` for an open loop.
 """
 
 from __future__ import annotations
 
 import atexit
-import copy
 import logging
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from typing import Any, TypedDict
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.optim.lr_scheduler import LRScheduler
 
-from procguard.adapters.patching import replaced
 from procguard.adapters.torch.checkpointing.at_exit import fail_at_exit, warn_of_unsaved_steps
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.internals.frames import consumer_code, is_leaving_loop, is_raising_in
 from procguard.adapters.torch.one_world import early_exit
 from procguard.adapters.torch.one_world.attendance import Attendance
 from procguard.adapters.torch.one_world.epochs.machine import EpochMachine, Phase
+from procguard.adapters.torch.one_world.epochs.top import EpochTop
 from procguard.adapters.torch.one_world.session import Session
 from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.data.records import ScriptLoadersRecord
@@ -41,8 +50,7 @@ from procguard.adapters.torch.state.data.script_loaders import ScriptLoaders
 from procguard.adapters.torch.state.job import Part
 from procguard.adapters.torch.state.script.forgotten import ForgottenState
 from procguard.adapters.torch.state.script.updates import Updates
-from procguard.adapters.torch.state.script.variables import assign_scalars, generators_in, scalars_in
-from procguard.adapters.torch.state.script.wrappers import inner_scheduler
+from procguard.adapters.torch.state.script.variables import generators_in
 from procguard.client.progress import report_progress
 from procguard.client.script_exit import Ending, script_exit
 from procguard.errors import CheckpointError, UsageError
@@ -80,29 +88,23 @@ class EpochLoop:
     _session: Session
     _attendance: Attendance
     _forgotten: ForgottenState
+    """Only warns of objects that training changes, but that are not saved."""
 
     def __init__(
         self, model: nn.Module, optimizers: Sequence[Any], objects: Sequence[Any], engine: Any = None
     ) -> None:
         self._model = model
         self._engine = engine
-        self._generators = generators_in(objects)
-        schedulers = [inner_scheduler(value) for value in objects]
-        self._schedulers = [scheduler for scheduler in schedulers if isinstance(scheduler, LRScheduler)]
+        generators = generators_in(objects)
         self._rank: int = dist.get_rank() if dist.is_initialized() else 0
         self._ranks: int = dist.get_world_size() if dist.is_initialized() else 1
-        self.loaders = ScriptLoaders(self, self._ranks, self._generators, report_progress)
+        self.loaders = ScriptLoaders(self, self._ranks, generators, report_progress)
         declared = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
         self._updates = Updates([*optimizers, *declared] if engine is None else [], self._updated)
-        self._random = rng.read_sources(self._generators)
-        self._objects = objects
-        self._scalars = scalars_in(objects)
-        self._left_by: tuple[str, int] | None = None
+        self._top = EpochTop(objects, generators, self._updates)
+        self._left_by: early_exit.Process | None = None
         self._unraised: CheckpointError | None = None
-        self._repeating = ExitStack()
-        """Undoes the patches that apply while a resume repeats the top of its epoch."""
-        self._settings: list[dict[str, Any]] = []
-        """The hyperparameters at the call of ``epochs``, which the script may have set after the load."""
+        """The error of a final checkpoint that was written in the generator's finalizer."""
         self._machine = EpochMachine()
         self._engine_steps = 0
         self._was_training = False
@@ -116,6 +118,11 @@ class EpochLoop:
     @property
     def parts(self) -> dict[str, Part]:
         return {"epochs": self, "gradients": self._updates}
+
+    @property
+    def _is_resuming(self) -> bool:
+        """Whether a position was loaded, and ``loaders.return_to_position`` has not been called yet."""
+        return self.loaders.saved is not None
 
     @contextmanager
     def following(self, loaders: Sequence[Any]) -> Iterator[None]:
@@ -151,8 +158,8 @@ class EpochLoop:
     def save(self) -> EpochsRecord:
         return EpochsRecord(
             epoch=self._machine.epoch,
-            random=self._random,
-            scalars=self._scalars,
+            random=self._top.random,
+            scalars=self._top.scalars,
             loaders=self.loaders.save(),
             left_by=self._left_by,
             missed_steps=self._session.step - self._machine.steps,
@@ -165,9 +172,9 @@ class EpochLoop:
         # ``returning`` loads the state a second time, which must not reset the running loop.
         if self._machine.phase is Phase.CREATED:
             self._machine.epoch = record["epoch"]
-            self._random = record["random"]
+            self._top.random = record["random"]
             self._left_by = record["left_by"]
-            self._scalars = record["scalars"]
+            self._top.scalars = record["scalars"]
             self.loaders.saved = record["loaders"]
             self._machine.missed_steps = record.get("missed_steps", 0)
         return []
@@ -176,8 +183,8 @@ class EpochLoop:
 
     def epochs(self, start: int, stop: int) -> Iterator[int]:
         self._machine.begin()
-        self._settings = [_numbers_in(settings) for settings in self._hyperparameters()]
-        if self.loaders.saved is None:
+        self._top.record_hyperparameters()
+        if not self._is_resuming:
             self._machine.epoch = start
         elif self._stays_out_of_loop():
             # The script had stopped early, and was interrupted after its loop. Yield no epoch, so that only
@@ -205,7 +212,7 @@ class EpochLoop:
                 raise
             if self._machine.phase is Phase.CLOSED:
                 return
-            if self.loaders.saved is not None:
+            if self._is_resuming:
                 raise UsageError(
                     f"the resumed epoch {self._machine.epoch} did not read the loader where it was saved; "
                     "pass the same loaders in the same order, or choose another checkpoint directory"
@@ -219,17 +226,15 @@ class EpochLoop:
 
     def _begin_epoch(self) -> None:
         """Record the RNG state and the variables at the top of an epoch, or restore them in a resume."""
-        # The *leader* is the loader whose request ended the saved step. None means between two epochs.
-        if self.loaders.saved is not None and self.loaders.saved["leader"] is None:
+        saved = self.loaders.saved
+        if saved is None:
+            self._top.record()
+        elif saved["leader"] is None:
+            # No loader was being read: the job was saved between two epochs, so this top has never run.
             self.loaders.return_to_position()
-        if self.loaders.saved is None:
-            self._random = rng.read_sources(self._generators)
-            self._scalars = scalars_in(self._objects)
+            self._top.record()
         else:
-            assign_scalars(self._objects, self._scalars)
-            for optimizer in self._updates.optimizers:  # the load has added this epoch's groups
-                self._repeating.enter_context(replaced(vars(optimizer), {"add_param_group": _ignore}))
-            rng.restore_sources(self._random, self._generators)
+            self._top.begin_repeat()
         self.poll_updates()
         self._machine.begin_epoch()
         self.loaders.begin_epoch()
@@ -255,11 +260,13 @@ class EpochLoop:
 
     @property
     def step(self) -> int:
+        """The number of steps that this rank has trained."""
         self.poll_updates()
         return self._machine.steps
 
     @property
     def _job_step(self) -> int:
+        """``step`` plus the steps that only its peers had batches for. ``session.step`` follows it."""
         return self.step + self._machine.missed_steps
 
     @property
@@ -270,19 +277,21 @@ class EpochLoop:
     def report_update(self) -> None:
         """Count the script's ``end_step()`` as an update, unless an optimizer or engine shows them.
 
-        Where updates are visible, the script's word could only put a snapshot inside an accumulation.
+        A script may call it for each micro-batch, and a snapshot must not interrupt gradient accumulation.
         """
         if not self._updates.optimizers and self._engine is None:
             self._updated()
 
     def poll_updates(self) -> None:
+        """Count an update that could not report itself: a compiled optimizer's, or DeepSpeed's."""
         self._updates.poll()
         if self._engine is not None and self._engine.global_steps != self._engine_steps:
             self._engine_steps = self._engine.global_steps
             self._updated()
 
     def _updated(self) -> None:
-        if self.loaders.saved is None and self._machine.updated():
+        is_resuming = self.loaders.saved is not None
+        if not is_resuming and self._machine.updated():
             self._was_training = self._model.training
             self.loaders.updated()
 
@@ -291,16 +300,19 @@ class EpochLoop:
         return not torch.is_grad_enabled() or (has_left_training_mode and self._machine.has_epoch_trained)
 
     def pass_ended(self) -> None:
+        """Record that this rank has no further training batch, although its peers may have."""
         self._machine.loader_read()
         if self._machine.is_in_loop:
             self._attendance.leave(self._machine.epoch, self._job_step)
 
     def pass_continues(self, *, may_evaluate: bool = False) -> None:
+        """Record that this rank takes part in the steps again, after any ``pass_ended``."""
         if self._attendance.come_back(self._machine.epoch, self._job_step, may_evaluate=may_evaluate):
             # The last epoch's passes had different lengths, so all ranks now end a step together.
             self._machine.peers_wait()
 
     def end_step(self, *, is_inside_pass: bool = False) -> None:
+        """End the step with the other ranks. Raises ``SystemExit`` if they have agreed to stop."""
         self._machine.end_step()
         self._forgotten.step_ended(followed.loader for followed in self.loaders.followed)
         try:
@@ -312,31 +324,31 @@ class EpochLoop:
             self._machine.job_reached(self._session.step)
 
     def batch_fetched(self, batch: Any, *, is_leading: bool, is_evaluation: bool) -> None:
+        """Record a batch. Of several loaders, the *leading* one is that whose requests end the steps."""
         if is_leading:
             self._machine.batch_fetched(is_evaluation=is_evaluation)
         if is_leading and not is_evaluation:
             self._updates.begin_batch()
-        if not is_evaluation and self.loaders.saved is None:
+        is_resuming = self.loaders.saved is not None
+        if not (is_evaluation or is_resuming):
             self._session.batch_fetched(batch)
 
     # --- resuming -----------------------------------------------------------------------------------
 
     @contextmanager
     def returning(self) -> Iterator[None]:
-        """Undo what the script has done since the load, except for hyperparameters set before the loop."""
-        self._repeating.close()
+        """Undo the repeated top, and complete the resume once the block has repositioned the loaders."""
+        self._top.end_repeat()
         self._session.load_again()
-        for live, assigned in zip(self._hyperparameters(), self._settings, strict=False):
-            live.update(assigned)
+        self._top.restore_hyperparameters()
         yield
         self._session.finish_resume(has_replayed=True)
 
-    def _hyperparameters(self) -> list[dict[str, Any]]:
-        groups = [group for optimizer in self._updates.optimizers for group in optimizer.param_groups]
-        return [vars(scheduler) for scheduler in self._schedulers] + groups
-
     def _stays_out_of_loop(self) -> bool:
         """Return whether the script has left the loop early before, and must not train again.
+
+        A script that stops early and then crashes in its final test must repeat only the test. A script that
+        leaves at a time limit and exits normally trains further in its next launch. See ``early_exit``.
 
         Collective, because only the nodes that were not replaced can recognize a restart.
         """
@@ -377,21 +389,29 @@ class EpochLoop:
         if self._machine.phase is Phase.INTERRUPTED:  # the script has caught the error
             self.close_after_error()
             return
-        self.pass_continues()
-        self._stop_training()
+        self._rejoin_for_last_step()
         if self._has_unsaved_steps and self._session.is_preempted():
             # The signal may or may not be why the script leaves. From the last snapshot, it decides again.
             self.close_after_error()
             return
+        self._save_early_exit()
+
+    def _save_early_exit(self) -> None:
         self._left_by = early_exit.this_process()
         self._session.announce_early_exit()
-        # The script has left after its pass, as in early stopping, so the epoch counts as complete.
-        if self.loaders.saved is None and not self.loaders.leave_pass():
-            self.poll_updates()
-            self._end_epoch()
+        if not self._is_resuming:
+            is_inside_pass = self.loaders.leave_pass()
+            if not is_inside_pass:  # as in early stopping, so the epoch counts as complete
+                self.poll_updates()
+                self._end_epoch()
         with suppress(SystemExit):  # training has ended anyway, and a generator's finalizer cannot exit
             self._finish()
         self._record_end_at_exit()
+
+    def _rejoin_for_last_step(self) -> None:
+        """Stop training. A rank whose pass has ended must first return, since all ranks end the last step."""
+        self.pass_continues()
+        self._stop_training()
 
     def _stop_training(self) -> None:
         self._machine.stop_training()
@@ -403,10 +423,9 @@ class EpochLoop:
 
     def _finish(self) -> None:
         """End the remaining steps, and write the final checkpoint."""
-        self.pass_continues()
-        self._stop_training()
+        self._rejoin_for_last_step()
         try:
-            if self.loaders.saved is not None and self._machine.phase is Phase.CLOSING:
+            if self._is_resuming and self._machine.phase is Phase.CLOSING:
                 _log.warning(
                     "Resuming after the last epoch, so the loop assigns no variables. If the rest of the "
                     "script needs one, such as the epoch or the loss, keep it in a dictionary in state"
@@ -415,33 +434,25 @@ class EpochLoop:
             # An absent rank can make a step be skipped, so repeat until all ranks have ended one together.
             while self._has_unsaved_steps:
                 self.end_step()
-            # Once the session is closed, ``close_after_error`` below merely detaches the loop.
             self._session.close()
         finally:
-            self.close_after_error()
+            self._shut_down()
 
     def close_after_error(self) -> None:
         """Keep the newest snapshot, because the live state may be from anywhere in a step."""
+        self._shut_down()
+
+    def _shut_down(self) -> None:
         try:
             self._stop_training()
-            self._session.close_after_error()
+            self._session.close_after_error()  # saves nothing more if the session is closed
         finally:
             self._detach()
 
     def _detach(self) -> None:
+        """Remove the hooks from the script's loaders and optimizers."""
         self._machine.close()
-        self._repeating.close()
+        self._top.end_repeat()
         atexit.unregister(self._at_exit)
         self._updates.close()
         self.loaders.close()
-
-
-def _ignore(*_: Any, **__: Any) -> None:
-    pass
-
-
-def _numbers_in(settings: dict[str, Any]) -> dict[str, Any]:
-    def is_number(value: Any) -> bool:
-        return all(map(is_number, value)) if type(value) in (list, tuple) else isinstance(value, (int, float))
-
-    return {key: copy.deepcopy(value) for key, value in settings.items() if is_number(value)}

@@ -25,14 +25,28 @@ class Phase(Enum):
 
 
 class Step(Enum):
+    """Combines two facts: whether the latest batch is counted as a step, and whether a step waits to end.
+
+    A batch is counted only once, even if several optimizers step for it, as in a GAN. The usual cycle is::
+
+        OPEN --updated--> UPDATED --end_step--> ENDED --batch_fetched--> OPEN
+
+    An epoch's last step ends only at the next epoch's first request, and so takes this path::
+
+        OPEN --updated--> UPDATED --begin_epoch--> DUE --end_step--> OPEN
+    """
+
     OPEN = auto()
-    """No update has followed the latest batch."""
+    """The next update is a new step. No step waits to end."""
     UPDATED = auto()
-    """The step can end. Further updates for the same batch belong to it."""
+    """The batch is counted, and its step waits to end."""
     DUE = auto()
-    """The step can end, and an evaluation or an epoch has begun. Another update is another step."""
+    """The next update is a new step, and an earlier step waits to end."""
     ENDED = auto()
-    """The step has ended, and the next batch has not arrived."""
+    """The batch is counted, and no step waits to end."""
+
+
+_BATCH_COUNTED = (Step.UPDATED, Step.ENDED)
 
 
 class EpochMachine:
@@ -45,7 +59,7 @@ class EpochMachine:
 
     def __init__(self) -> None:
         self.phase = Phase.CREATED
-        self.step = Step.OPEN
+        self.step_state = Step.OPEN
         self.epoch = 0
         self.steps = 0
         self.missed_steps = 0
@@ -58,7 +72,7 @@ class EpochMachine:
 
     @property
     def is_step_complete(self) -> bool:
-        return self.step in (Step.UPDATED, Step.DUE)
+        return self.step_state in (Step.UPDATED, Step.DUE)
 
     @property
     def has_epoch_trained(self) -> bool:
@@ -116,27 +130,31 @@ class EpochMachine:
         if is_evaluation:
             self._leave_batch()
         else:
-            self.step = Step.OPEN
+            self.step_state = Step.OPEN
 
     def _leave_batch(self) -> None:
-        self.step = Step.DUE if self.is_step_complete else Step.OPEN
+        self.step_state = Step.DUE if self.is_step_complete else Step.OPEN
 
     def updated(self) -> bool:
         """Return whether the update counts as a new step."""
-        if self.step in (Step.UPDATED, Step.ENDED):
+        if self.step_state in _BATCH_COUNTED:
             return False
-        self.step = Step.UPDATED
+        self.step_state = Step.UPDATED
         self.steps += 1
         return True
 
     def peers_wait(self) -> None:
-        """The other ranks are about to end a step, which this rank must end with them."""
-        self.step = Step.UPDATED if self.step in (Step.UPDATED, Step.ENDED) else Step.DUE
+        """Make a step wait to end, even without an update, because the other ranks are about to end one.
+
+        That happens after an epoch in which the ranks had different numbers of batches.
+        """
+        self.step_state = Step.UPDATED if self.step_state in _BATCH_COUNTED else Step.DUE
 
     def end_step(self) -> None:
         if self.phase in (Phase.CREATED, Phase.CLOSING_UNUSED):
             raise UsageError("with loader=, train inside of `for epoch in checkpointer.epochs(count)`")
-        self.step = Step.ENDED if self.step in (Step.UPDATED, Step.ENDED) else Step.OPEN
+        self.step_state = Step.ENDED if self.step_state in _BATCH_COUNTED else Step.OPEN
 
     def job_reached(self, step: int) -> None:
+        """Record the job's step. If it is 5, and this rank has trained 3 batches, it has missed 2 steps."""
         self.missed_steps = max(self.missed_steps, step - self.steps)

@@ -29,7 +29,10 @@ class Incident(NamedTuple):
 
 
 class GoBack(NamedTuple):
-    """Store the incident, and ask for a restart. If there is none, call ``NanRules.not_restarted``."""
+    """Unless ``NanRules.awaits_repair`` postpones it, store the incident and request a restart.
+
+    If the launcher does not restart the job, call ``NanRules.not_restarted``.
+    """
 
     incident: Incident
 
@@ -46,7 +49,7 @@ class NanRules:
 
     ``step`` is the one that training resumes from, and ``earlier`` the stored incident.
 
-    With ``retries``, the job also goes back after a NaN that has returned.
+    With ``retries``, the job also goes back after a NaN that has returned, to try another node.
 
     Attributes:
         accepted: set while training continues with NaN weights.
@@ -75,7 +78,10 @@ class NanRules:
         self.pending = None
 
     def awaits_repair(self, incident: Incident, step: int, *, is_last: bool) -> bool:
-        """Return whether to postpone ``GoBack`` after ``step``. ``is_last`` means that no step follows."""
+        """Make the NaN ``pending`` while the script may still repair it, and return whether it is.
+
+        ``is_last`` means that no step follows ``step``.
+        """
         is_waiting = not is_last and step < incident.step + REPAIR_STEPS
         self.pending = incident if is_waiting else None
         return is_waiting
@@ -83,17 +89,19 @@ class NanRules:
     def found_nan(self, step: int, *, has_saved_state: bool, is_sampled: bool) -> GoBack | Continue | None:
         """Return what to do about NaN weights after ``step``, or None if they are already accepted.
 
-        With ``is_sampled``, the NaN is so widespread that an earlier attempt would have seen it too.
+        ``is_sampled`` means that the sample after each step has found the NaN, and not only a full read.
         """
         if self.accepted is not None:
             return None
         if self.pending is not None:
             return GoBack(self.pending)
         incident = Incident(self._finite_step, step)
-        # A suspect next step means that the earlier attempt found its NaN only after ``step``. Its samples
-        # would have shown this NaN, so this is a new fault, and worth another restart.
-        is_new = is_sampled and self.is_suspect(step + 1)
-        if self.is_suspect(step) and not (is_new or self._retries):
+        # Suppose that the earlier attempt was finite at step 10 and found its NaN at step 20. If a sample now
+        # shows a NaN at step 15, where the earlier sample showed none, this is another fault.
+        is_sooner_than_before = self._earlier is not None and step < self._earlier.step
+        is_other_fault = is_sampled and is_sooner_than_before
+        has_returned = self.is_suspect(step) and not is_other_fault
+        if has_returned and not self._retries:
             return self._accept(incident, "also when it was repeated")
         if not has_saved_state:
             return self._accept(incident, "before the first snapshot")

@@ -1,11 +1,19 @@
 """Keeps NaN weights out of the snapshots, and has the job go back to the newest one.
 
-A rank that finds a NaN saves nothing, and stops after a few steps, as if it had crashed. So the check needs
-no collective, and it also works after the last step.
+``Session`` calls ``step_ended``, which samples a few weights. Each snapshot calls ``may_save``, which reads
+all of them. Suppose that the newest snapshot is of step 10, and the weights become NaN in step 20:
 
-``Session`` calls ``step_ended``, which samples a few weights, and each snapshot calls ``may_save``, which
-reads all. While the job repeats the steps of an earlier NaN, it may also *trace* each rank's own gradients,
-so that the launcher learns on which rank the NaN begins.
+1. The NaN is *pending*. Nothing is saved for a few steps, in which the script may *repair* the weights, for
+   example by loading a checkpoint of its own.
+2. If it does not, the job *goes back*: this rank stores the incident in a file, requests a restart and exits,
+   as if it had crashed. That needs no collective, so it also works after the last step.
+3. The restarted job reads the file. Steps 11 to 20 are *suspect*, so all weights are read after each of them.
+   If they stay finite, the fault was transient.
+4. If the NaN returns, or the job cannot go back, the NaN is *accepted*. The last finite snapshot is written
+   to disk, and training continues with a warning, as under torchrun. From then on, NaN weights are saved too.
+
+If the recovery policy retries a NaN on another node, stage 4 first requests another restart, and
+``_GradientTrace`` tells the launcher on which rank the NaN began. ``NanRules`` makes these decisions.
 """
 
 from __future__ import annotations
@@ -21,7 +29,7 @@ from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.one_world.nan.gradients import OwnGradients
-from procguard.adapters.torch.one_world.nan.rules import FILE, GoBack, Incident, NanRules
+from procguard.adapters.torch.one_world.nan.rules import FILE, Continue, Incident, NanRules
 from procguard.adapters.torch.one_world.nan.scan import WeightScan
 from procguard.adapters.torch.state.job import JobState
 from procguard.client.progress import pause_progress
@@ -38,10 +46,30 @@ class _Checked(NamedTuple):
     may_save: bool
 
 
+class _GradientTrace:
+    """Watches this rank's own gradients, before they are averaged, while the job repeats suspect steps."""
+
+    def __init__(self, gradients: OwnGradients, last_step: int) -> None:
+        self._gradients = gradients
+        self.last_step = last_step
+        self._had_nan = False
+
+    def step_ended(self) -> None:
+        self._had_nan = self._gradients.take_non_finite()
+
+    def has_nan(self) -> bool:
+        """Return whether the gradients were not finite in the last step, or since its end."""
+        return self._had_nan or self._gradients.take_non_finite()
+
+    def close(self) -> None:
+        self._gradients.close()
+
+
 class NanWatch:
     """Checks one rank's weights, and carries out the decisions of ``NanRules``.
 
-    The constructor is a collective call, once the state of ``step`` is loaded.
+    The constructor is a collective call, once the state of ``step`` is loaded. The constructor and each
+    check may exit the process, so that the job goes back.
     """
 
     def __init__(self, snapshots: Snapshotter, ranks: RankGroup, state: JobState, step: int) -> None:
@@ -57,60 +85,100 @@ class NanWatch:
         retries = snapshots.launcher is not None and snapshots.launcher.retries_nan
         self.rules = NanRules(step, earlier, starts_with_nan=self._scan.started_with_nan, retries=retries)
         self._rank = ranks.rank
-        self._gradients: OwnGradients | None = None
-        self._last_traced_step = earlier.step if earlier is not None and retries else 0
-        if step < self._last_traced_step:
-            self._gradients = OwnGradients(state.model.model, self._trained_parameters())
-        self._has_nan_gradients = False
+        self._trace: _GradientTrace | None = None
+        if retries and earlier is not None and step < earlier.step:
+            gradients = OwnGradients(state.model.model, self._trained_parameters())
+            self._trace = _GradientTrace(gradients, last_step=earlier.step)
         self._has_resumed_with_nan = self.rules.accepted is not None
         if self._has_resumed_with_nan:
             self._warn()
         elif earlier is not None:
             snapshots.console.withdraw(self._topic)
-        # Reading the optimizer's state at each snapshot would triple the cost of the check.
-        # A NaN in that state would spoil the weights after every restart, so go back to the older snapshot.
-        is_spoiled = self.rules.is_suspect(step + 1) and any(map(self._scan.has_nan_state, state.optimizers))
-        if is_spoiled and snapshots.drop_newest():
-            snapshots.request_restart(f"{NAN_CAUSE} through the optimizer's state of step {step}")
+        if self.rules.is_suspect(step + 1):
+            self._go_back_if_optimizer_has_nan(step)
+
+    def _go_back_if_optimizer_has_nan(self, step: int) -> None:
+        """Restart from the older snapshot if the loaded optimizer state would spoil the weights again.
+
+        Reading that state at each snapshot instead would triple the cost of the check.
+        """
+        has_nan = any(map(self._scan.has_nan_state, self._state.optimizers))
+        if has_nan and self._snapshots.drop_newest():
+            self._snapshots.request_restart(f"{NAN_CAUSE} through the optimizer's state of step {step}")
 
     def step_ended(self, step: int) -> None:
+        """Sample the weights, and check all of them if there is a reason to."""
         self._has_saved_state |= self._snapshots.just_saved is not None
-        if step > self._last_traced_step:
-            self._stop_tracing()
-        if self._gradients is not None:
-            self._has_nan_gradients = self._gradients.take_non_finite()
+        if self._trace is not None:
+            if step > self._trace.last_step:
+                self._stop_tracing()
+            else:
+                self._trace.step_ended()
         if self.rules.accepted is None:
             self._scan.sample(step)
-            first = self._scan.sampled_nan()
-            if first is not None or self.rules.pending is not None or self.rules.is_suspect(step):
-                self.may_save(step, first)
+            first_nan = self._scan.sampled_nan()
+            if first_nan is not None or self.rules.pending is not None or self.rules.is_suspect(step):
+                self.check_weights(step, first_nan)
 
     def may_save(self, step: int, first_nan: int | None = None, *, is_last: bool = False) -> bool:
-        """Read all weights, and return whether they may be saved. Does not return if the job goes back.
+        """Call ``check_weights``, and return whether the weights may be saved."""
+        self.check_weights(step, first_nan, is_last=is_last)
+        return self._checked.may_save
 
-        Returns False while the script may repair a NaN, which it cannot after the last step. Also returns
-        False once for a new infinity, which turns into NaN in the next step unless it is a mask.
+    def check_weights(self, step: int, first_nan: int | None = None, *, is_last: bool = False) -> None:
+        """Read all weights, once per step, and act on a NaN. Does not return if the job goes back.
+
+        Args:
+            first_nan: the first step whose sample had a NaN. A GPU delivers its samples late.
+            is_last: whether training ends here, so that the script can no longer repair a pending NaN.
         """
-        is_overdue = is_last and self.rules.pending is not None
-        if (step == self._checked.step and not is_overdue) or self._has_resumed_with_nan:
-            return self._checked.may_save
+        is_repair_overdue = is_last and self.rules.pending is not None
+        if (step == self._checked.step and not is_repair_overdue) or self._has_resumed_with_nan:
+            return
         finding = self._scan.read_all()
-        # For a NaN, the rules decide below: ``pending`` waits for a repair, and an ``accepted`` NaN is saved.
-        self._checked = _Checked(step, may_save=finding.has_nan or not finding.has_new_infinity)
-        if finding.has_nan or finding.has_new_infinity:
-            self._report_gradients()
+        self._checked = _Checked(step, may_save=True)
         if finding.has_nan:
-            first_nan = first_nan or self._scan.sampled_nan()
-            self._found_nan(step, first_nan, is_last=is_last)
-            self._checked = _Checked(step, may_save=self.rules.pending is None)
-        elif not finding.has_new_infinity:
+            self._report_gradients()
+            self._handle_nan(step, first_nan or self._scan.sampled_nan(), is_last=is_last)
+            if self.rules.pending is not None:
+                self._checked = _Checked(step, may_save=False)
+        elif finding.has_new_infinity:
+            # It turns into NaN in the next step unless it is a mask, so only this step is not saved.
+            self._checked = _Checked(step, may_save=False)
+            self._report_gradients()
+        else:
             if self.rules.accepted is not None:  # the script has repaired its weights
                 self._snapshots.console.withdraw(self._topic)
             self.rules.found_finite(step)
-        return self._checked.may_save
+
+    def _handle_nan(self, step: int, first_sampled: int | None, *, is_last: bool) -> None:
+        """Wait for a repair, go back, or accept the NaN."""
+        snapshots = self._snapshots
+        has_saved_state = self._has_saved_state or snapshots.just_saved is not None
+        effect = self.rules.found_nan(
+            first_sampled or step, has_saved_state=has_saved_state, is_sampled=first_sampled is not None
+        )
+        if effect is None:  # the NaN was accepted earlier
+            return
+        incident = effect.incident
+        if isinstance(effect, Continue):
+            self._store(incident)
+            self._continue_with_nan()
+        elif not self.rules.awaits_repair(incident, step, is_last=is_last):
+            self._store(incident)
+            # This exits the process, or else returns why there is no restart.
+            obstacle = snapshots.request_restart(f"{NAN_CAUSE} at step {incident.step}")
+            self.rules.not_restarted(incident, obstacle)
+            self._continue_with_nan()
+
+    def _continue_with_nan(self) -> None:
+        """Write the last finite snapshot to disk before NaN weights overwrite it, and warn."""
+        with pause_progress("checkpoint"):
+            self._snapshots.write_newest()
+        self._warn()
 
     def close(self) -> None:
-        """Call after the final checkpoint. Other ranks may have completed the finite one only since."""
+        """Update the warning. The finite checkpoint that it names may have been waiting for other ranks."""
         self._stop_tracing()
         if self.rules.accepted is not None:
             self._snapshots.console.update(self._topic, self._warning())
@@ -120,36 +188,14 @@ class NanWatch:
 
         Only the first step that spoils the weights is evidence. After it, all gradients are NaN.
         """
-        if self._gradients is not None and (launcher := self._snapshots.launcher) is not None:
-            is_source = self._has_nan_gradients or self._gradients.take_non_finite()
-            launcher.announce_repeated_nan(self._rank, has_nan_gradients=is_source)
+        if self._trace is not None and (launcher := self._snapshots.launcher) is not None:
+            launcher.announce_repeated_nan(self._rank, has_nan_gradients=self._trace.has_nan())
         self._stop_tracing()
 
     def _stop_tracing(self) -> None:
-        if self._gradients is not None:
-            self._gradients.close()
-            self._gradients = None
-
-    def _found_nan(self, step: int, first_sampled: int | None, *, is_last: bool) -> None:
-        snapshots = self._snapshots
-        has_saved_state = self._has_saved_state or snapshots.just_saved is not None
-        effect = self.rules.found_nan(
-            first_sampled or step, has_saved_state=has_saved_state, is_sampled=first_sampled is not None
-        )
-        if effect is None:
-            return
-        if isinstance(effect, GoBack) and self.rules.awaits_repair(effect.incident, step, is_last=is_last):
-            return
-        with suppress(OSError):  # --stalled-restarts then limits the attempts
-            snapshots.directory.storage.put(FILE, msgspec.json.encode(effect.incident))
-        if isinstance(effect, GoBack):
-            # ``request_restart`` returns only if there is no restart, with the reason.
-            self.rules.not_restarted(
-                effect.incident, snapshots.request_restart(f"{NAN_CAUSE} at step {effect.incident.step}")
-            )
-        with pause_progress("checkpoint"):
-            snapshots.write_newest()
-        self._warn()
+        if self._trace is not None:
+            self._trace.close()
+            self._trace = None
 
     def _warn(self) -> None:
         assert self.rules.accepted is not None
@@ -167,6 +213,10 @@ class NanWatch:
         if not steps:
             return f"{accepted.text} No checkpoint has finite weights."
         return f"{accepted.text} The last finite checkpoint is {directory.dir_of(max(steps))}."
+
+    def _store(self, incident: Incident) -> None:
+        with suppress(OSError):  # --stalled-restarts then limits the attempts
+            self._snapshots.directory.storage.put(FILE, msgspec.json.encode(incident))
 
     def _stored(self) -> Incident | None:
         with suppress(OSError, msgspec.DecodeError):
