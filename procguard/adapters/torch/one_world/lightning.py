@@ -117,7 +117,7 @@ class _LaterFields(TypedDict, total=False):
     """None if the validation loaders are those from before training, which a restart creates too."""
     log_calls: dict[str, dict[str, Any]]
     keeps_iterator: bool
-    """Whether the latest reload has returned the same loaders, with a generator that continues."""
+    """Whether ``train_dataloader`` has returned the same running generator again in its latest call."""
     epoch_began_at: int
     """The global step at the start of the current epoch."""
 
@@ -129,7 +129,10 @@ class LoopRecord(_LaterFields):
     loaders_created: tuple[int, Any]
     """The epoch in which the script created its loaders, and the RNG state at that time."""
     numbers_before_loaders: list[dict[str, Any]]
-    """The numeric attributes of the module and the data module at that time, which may count the calls."""
+    """The numeric attributes of the module and the data module at that time.
+
+    ``train_dataloader`` may do ``self.stage += 1``, and must see the same value when a resume calls it again.
+    """
     skipped: int
     """The batches of this epoch that ``ckpt_path`` has left out."""
     position: PositionRecord | None
@@ -138,6 +141,7 @@ class LoopRecord(_LaterFields):
     sums: Any
     """The sums of ``self.log(on_epoch=True)``."""
     gradients: list[Any]
+    """Empty unless the module clears its gradients itself, and so may keep them across steps."""
 
 
 class _Loop:
@@ -299,6 +303,7 @@ class _Loop:
         batches = fetcher.fetched - len(getattr(fetcher, "batches", ())) - self._skipped
         sums, log_calls = self._sums.save()
         return {
+            # Under "state_dict", Lightning keeps the loaders' states, which "position" holds instead.
             "progress": self._fit.state_dict() | {"state_dict": {}},
             "should_stop": bool(trainer.should_stop),
             "loaders_created": (self._creation["epoch"], self._creation["rng"]),
@@ -332,14 +337,19 @@ class _Loop:
         return []
 
     def _begin_epoch(self, original: Method) -> None:
-        if self._session.is_resuming:
+        if not self._session.is_resuming:
+            self._epoch_began_at = self._trainer.global_step
+        elif self._saved["position"] is None:
+            # A finished training continues with a new epoch. Its hooks have never run and must not be undone,
+            # so the resume ends before them.
             self._restore_loaders()
-        if self._session.is_resuming and self._saved["position"] is None:
-            with self._session.returning():  # a finished training continues with its next epoch
+            with self._session.returning():
                 self._sums.load({}, {})
-        self._epoch_began_at = self._trainer.global_step
-        if self._session.is_resuming:
-            self._epoch_began_at = self._saved.get("epoch_began_at", self._epoch_began_at)
+            self._epoch_began_at = self._trainer.global_step
+        else:  # in the middle of an epoch, so ``_begin_batches`` ends the resume
+            self._restore_loaders()
+            self._epoch_began_at = self._saved.get("epoch_began_at", self._trainer.global_step)
+        # ``showing_whole_epoch`` only corrects the total of the progress bar.
         with self._session.repeating_hooks(), showing_whole_epoch(self._trainer, self._epoch_began_at):
             original()
 
@@ -360,13 +370,19 @@ class _Loop:
             trainer.training = True
 
     def _begin_batches(self, original: Method, fetcher: Any) -> None:
-        is_restarting = self._epoch_loop.restarting or getattr(self._fit, "is_resuming", False)
+        """Begin the epoch's pass over the loaders. Which code calls ``iter`` for it depends on the case:
+
+        - In ProcGuard's resume, ``_return_to_position`` does.
+        - In epoch 0, and in Lightning's resume from ``ckpt_path``, ``setup_data`` already has.
+        - Otherwise, ``original`` does.
+        """
+        is_from_ckpt_path = self._epoch_loop.restarting or getattr(self._fit, "is_resuming", False)
         with ExitStack() as stack:
             if self._session.is_resuming:
                 # This keeps Lightning from calling ``iter``, which would take a batch from a generator.
                 stack.enter_context(replaced(vars(self._epoch_loop), {"_restarting": True}))
-            elif self._trainer.current_epoch > 0 and not is_restarting:
-                self._position.begin_epoch()  # otherwise ``setup_data`` has begun the pass
+            elif self._trainer.current_epoch > 0 and not is_from_ckpt_path:
+                self._position.begin_epoch()
                 stack.enter_context(self._position.fetching())
             original(fetcher)
         self._skipped = self._epoch_loop.batch_progress.current.ready
@@ -383,20 +399,28 @@ class _Loop:
         self._sums.load(decoded(saved["sums"]), saved.get("log_calls", {}))
         assert position is not None
         if saved["ranks"] != trainer.world_size:
-            _log.warning(
-                "The job had %d ranks before the resume, and now has %d, which changes its global batch",
-                saved["ranks"],
-                trainer.world_size,
-            )
-            # Keep the same fraction of the epoch, but leave it a batch, and resume at the start of a step.
-            batches = min(
-                position["batches"] * saved["ranks"] // trainer.world_size, self._fit.max_batches - 1
-            )
-            batches -= batches % trainer.accumulate_grad_batches
-            position = for_other_ranks(position, batches)
-            self._skipped = 0
-            current = self._epoch_loop.batch_progress.current
-            vars(current).update(dict.fromkeys(vars(current), batches))
+            position = self._rescale_position(position, saved["ranks"])
+        self._replay_fetches(fetcher, position)
+
+    def _rescale_position(self, position: PositionRecord, saved_ranks: int) -> PositionRecord:
+        """Convert the position, and Lightning's batch counters, to another number of ranks."""
+        trainer = self._trainer
+        _log.warning(
+            "The job had %d ranks before the resume, and now has %d, which changes its global batch",
+            saved_ranks,
+            trainer.world_size,
+        )
+        # Keep the same fraction of the epoch, but leave it a batch, and resume at the start of a step.
+        batches = min(position["batches"] * saved_ranks // trainer.world_size, self._fit.max_batches - 1)
+        batches -= batches % trainer.accumulate_grad_batches
+        position = for_other_ranks(position, batches)
+        self._skipped = 0
+        current = self._epoch_loop.batch_progress.current
+        vars(current).update(dict.fromkeys(vars(current), batches))
+        return position
+
+    def _replay_fetches(self, fetcher: Any, position: PositionRecord) -> None:
+        """Move the loaders to ``position`` through Lightning's fetcher, and correct its count of batches."""
 
         def fetches() -> Iterator[Any]:
             return iter(lambda: next(getattr(fetcher, "iterator_wrapper", fetcher)), None)
@@ -408,7 +432,9 @@ class _Loop:
         # If the setup's ``iter`` has prefetched a batch, ``begun`` lets the replay continue that iterator,
         # because a generator cannot start over.
         fetcher.fetched = len(getattr(fetcher, "batches", ()))
-        source = Source(iterate, iterate, begun=fetches() if fetcher.fetched else None)
+        begun = fetches() if fetcher.fetched else None
+        # The replay may pass through earlier epochs, which Lightning begins in the same way.
+        source = Source(iterate=iterate, iterate_earlier=iterate, begun=begun)
         self._position.return_to(position, self._loaders, source)
         # The repeated fetches have been counted. A stateful loader loads its position, and repeats none.
         fetcher.fetched += self._skipped + (0 if position["stateful"] is None else position["batches"])

@@ -61,7 +61,7 @@ def averaged_tensors(trainer: Any) -> Iterator[tuple[Any, str]]:
     """Yield the owner and key of each tensor that a ``WeightAveraging`` callback holds.
 
     Several such callbacks share one entry in a checkpoint, so their load hooks give all of them one average.
-    A snapshot therefore holds even the tensors that training has not changed yet.
+    To undo that, a snapshot must hold all of their tensors, even those that training has not changed yet.
     """
     averaging = getattr(package_of(trainer).callbacks, "WeightAveraging", ())
     for callback in trainer.callbacks:
@@ -89,7 +89,10 @@ def lasting_gradients(trainer: Any) -> list[Any]:
 
 @contextmanager
 def showing_whole_epoch(trainer: Any, began_at: int) -> Iterator[None]:
-    """Give the progress bar of a resumed epoch its earlier total, which may be the steps that were left."""
+    """Give the progress bar of a resumed epoch the total that it had before the restart.
+
+    With ``max_steps=100``, an epoch that began at step 80 has a total of 20, also after a resume at step 90.
+    """
     trained = trainer.global_step - began_at
 
     def begin_bar(original: Callable[..., Any], *args: Any) -> None:

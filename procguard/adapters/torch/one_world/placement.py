@@ -3,8 +3,14 @@
 A script may call a trainer several times, and each such *training* has a numbered directory. Rank 0 looks up
 the training's *identity* (its settings) in the catalog of stored trainings, and shares the result.
 
-``training.previous`` is the number of this process's preceding training, or 0. ``earlier_steps`` counts the
-steps of all earlier trainings, because the launcher needs a step that only rises.
+Suppose that a script has trainings 1, 2 and 3, and crashes in 3. ``training.previous`` is the number of the
+last training in this process, or 0. After the restart:
+
+- Usually each call gets ``previous + 1``. Trainings 1 and 2 load their final state and have a *successor*.
+- If the script itself skips finished work, its first call matches training 3, so the number jumps.
+- If it catches an error (``follows_error``) and repeats the call with that model, it gets ``previous`` again.
+
+``earlier_steps`` counts the steps of all earlier trainings, because the launcher needs a rising step.
 """
 
 from __future__ import annotations
@@ -23,7 +29,7 @@ from procguard.snapshots.server.client import announce_directory
 from procguard.snapshots.trainings.files import directory_of
 
 SUPERSEDED_MAX = 8
-"""Only the last few trainings before this one can still have snapshots in memory."""
+"""Of the trainings that this process has skipped, only the last few can still have snapshots in memory."""
 
 
 class Placement:
@@ -39,8 +45,10 @@ class Placement:
         self._is_first_rank = ranks.rank == 0
         # A *trial* is one run of a hyperparameter search.
         trial = training.parts.get("trial")
-        is_same_model = training.catalog.note_model(model)
-        self._identity = settings.identity(trial.digest() if trial else None, is_model_new=not is_same_model)
+        has_previous_model = training.catalog.note_model(model)
+        self._identity = settings.identity(
+            trial.digest() if trial else None, is_model_new=not has_previous_model
+        )
         self._identity.launch, _ = this_process()
 
         def find() -> Place | None:
@@ -50,9 +58,10 @@ class Placement:
                 self._identity,
                 partial(settings.differences, self._identity),
                 previous=training.previous,
-                may_retry=training.follows_error and is_same_model,
+                may_retry=training.follows_error and has_previous_model,
             )
 
+        # ``run_on_all_ranks`` raises rank 0's error on the other ranks too.
         self._place = Place(*ranks.gather(ranks.run_on_all_ranks(find))[0])
         self._apply(self._place)
 
@@ -67,6 +76,7 @@ class Placement:
         training.earlier_steps = max(training.earlier_steps, place.earlier_steps)
         # The launcher may free the snapshots of the trainings that the script has now moved past.
         passed = range(max(training.previous, 1), place.number)
+        # The first of them is ``previous``, if there is one, whose snapshots this process has just taken.
         numbers = {*passed[:1], *passed[-SUPERSEDED_MAX:]}
         superseded = [directory_of(training.catalog.directory, number) for number in sorted(numbers)]
         announce_directory(training.directory, superseded)
@@ -77,6 +87,8 @@ class Placement:
         Call once ``session`` has claimed the directory. A job that it rejects must change nothing.
         """
         training = self._training
+        # A training that fails before its first step leaves its number to the next training, unless it has
+        # resumed a state with exactly its own identity.
         training.owns_state = session.is_resuming and self._place.is_exact
         if self._place.warning:
             session.warn("first training", self._place.warning)

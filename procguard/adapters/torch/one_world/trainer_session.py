@@ -35,14 +35,18 @@ from procguard.errors import UsageError
 from procguard.snapshots.schedule import OVERHEAD
 
 TRAINER_OVERHEAD = OVERHEAD / 2
-"""Following the loaders and the ranks' votes also take time, and the total must stay within 3%."""
+"""The fraction of training time for snapshots. The rest of ``OVERHEAD`` is for the loaders and the votes."""
 
 
 class TrainerSession:
     """Saves one call of a framework's trainer, until ``patches`` closes.
 
-    The constructor loads the newest state. The framework then runs the hooks that begin the interrupted
-    epoch, inside ``repeating_hooks``, and returns to its data position, inside ``returning``.
+    A resume at batch 40 of epoch 3 has these stages:
+
+    1. The constructor loads the newest state.
+    2. Inside ``repeating_hooks``, the framework runs the hooks that begin epoch 3 again. They may set up
+       something that no snapshot holds. But they may also halve the learning rate a second time.
+    3. ``returning`` therefore loads the state again. Inside it, the front end moves the loader to batch 40.
 
     Args:
         parts: the loop's own position under the name ``"loop"``, and what the framework's checkpoints hold.
@@ -64,30 +68,32 @@ class TrainerSession:
         schedules: Schedules,
     ) -> None:
         install_exit_hook()
-        if (ranks := TrainerSettings.read().group_world_size or 1) > 1 and not dist.is_initialized():
-            raise UsageError(
-                f"the job has {ranks} ranks, but the Trainer has not joined them, so each would train its "
-                "own model. Give the Trainer a distributed strategy, such as DDP, or start a single rank"
-            )
+        _require_joined_ranks()
         for module in filter(internals.is_fsdp_module, model.modules()):
             module.reshard()  # an evaluation leaves gathered weights behind
         self._training = training
         self.schedules = schedules
         self._is_on_gpu = any(parameter.is_cuda for parameter in model.parameters())
-        """Only then does a copy overlap with the next step. Otherwise, a snapshot is sealed immediately."""
+        """Only a snapshot's copy from a GPU overlaps with the next step."""
         self._optimizers = [inner for optimizer in optimizers for inner in optimizers_in(optimizer)]
+
+        # Collect the state.
         objects = replace(objects, excluded=[manager, *optimizers, *objects.excluded, *schedules.excluded])
         if (trial := trials.running()) is not None:
             training.parts["trial"] = trial
         parts = {"registered": manager.registered, "schedules": schedules, **parts, **training.parts}
         state = JobState(model, self._optimizers, objects, parts=parts)
         settings.add_training(state.model.model, state.model.optimizer)
+
+        # Choose the directory. ``Placement`` sets ``training.number``, on which ``training.options`` depends.
         group = world_ranks()
         if training.number:  # ``auto_find_batch_size`` has caught an error, and begins again
             training.end_with_error()
         placement = Placement(training, settings, script_model, group)
         arguments = training.options
         options = checkpoint_options(arguments)
+
+        # Load the newest state in that directory.
         self._session = Session(
             options,
             state,
@@ -125,9 +131,9 @@ class TrainerSession:
 
     @contextmanager
     def returning(self) -> Iterator[None]:
-        """Undo what the hooks have changed, and afterward what the replay of the data has changed."""
+        """Undo the repeated hooks, and complete the resume once the block has repositioned the loader."""
         self._session.load_again()
-        with rng.preserved():
+        with rng.preserved():  # skipping batches draws random numbers
             yield
         self._session.finish_resume(has_replayed=True)
         self.schedules.finish_loading()
@@ -141,8 +147,9 @@ class TrainerSession:
 
     def step_ended(self, step: int) -> None:
         """Call on all ranks between two steps. ``step`` is the framework's own count."""
+        # The session's count rises with each step, even if the framework's does not.
         self._training.steps = max(self._session.step + 1, step)
-        self._training.owns_state = True
+        self._training.owns_state = True  # it now keeps its directory even if it fails
         self._training.has_trained = True
         self._session.end_step(step, copies_in_background=self._is_on_gpu)
 
@@ -156,6 +163,14 @@ class TrainerSession:
             self._session.close_after_exit()
         else:
             self._session.close_after_error()
+
+
+def _require_joined_ranks() -> None:
+    if (ranks := TrainerSettings.read().group_world_size or 1) > 1 and not dist.is_initialized():
+        raise UsageError(
+            f"the job has {ranks} ranks, but the Trainer has not joined them, so each would train its "
+            "own model. Give the Trainer a distributed strategy, such as DDP, or start a single rank"
+        )
 
 
 class _Wrapper(partial[Any]):

@@ -1,17 +1,27 @@
 """What all versions of the Transformers loop share: the state, the data position and the end of a step.
 
-``Loop`` wraps methods of one Trainer, and each wrapper gets the ``original`` method as its first argument. A
-step ends, and may be saved, just before the Trainer fetches the batches of the next one.
+``Loop`` wraps methods of one Trainer. Each wrapper gets the ``original`` method as its first argument::
 
-A resume has three stages: ``_begin_training`` loads the state, ``_begin_epoch`` repeats the hooks of the
-interrupted epoch, and its first ``_fetch`` returns the loader to the saved batch.
+    _load_optimizer_and_scheduler()         # _before_own_checkpoint
+    on_train_begin()                        # _begin_training
+    for epoch in epochs:
+        on_epoch_begin()                    # _begin_epoch
+        iterator = iter(loader)             # the subclass has called _begin_batches
+        for step in steps:
+            get_batch_samples(iterator)     # _fetch: ends the previous step, which may be saved here
+            on_step_begin()                 # _begin_step
+            on_pre_optimizer_step()         # _begin_update
+        on_epoch_end()                      # the subclass then calls _end_epoch, and finally _finish
 
-``DataPosition`` has to see each ``iter`` and ``next`` of the loader inside ``fetching``, so that a resume can
-repeat (*replay*) them.
+A resume at batch 40 of epoch 3 has three stages, during which ``session.is_resuming`` is true:
 
-Saving and loading belong to ``TrainerSession``, whose constructor calls ``load`` if there is a saved state.
-Its ``is_resuming`` is then true until the end of ``returning``, which loads the state again to undo the
-repeated hooks. The Trainer's *own* resume is ``resume_from_checkpoint``, which a script may use as well.
+1. ``_begin_training`` creates the ``TrainerSession``, which calls ``load``. The subclass skips to epoch 3.
+2. ``_begin_epoch`` repeats the epoch's hooks, because they may set up something that no snapshot holds.
+3. ``_return_to_position`` loads again, so that the hooks do not change the saved state twice.
+   ``DataPosition`` then moves the loader to batch 40, by *replaying* the ``iter`` and ``next`` calls that it
+   had seen inside ``fetching``.
+
+The Trainer's *own* resume is ``resume_from_checkpoint``, which a script may use as well.
 """
 
 from __future__ import annotations
@@ -174,13 +184,17 @@ class Loop:
         self._training = training
         self._patches = patches
         self._position = DataPosition(report_progress)
-        self._listening = patches.enter_context(ExitStack())
+        self._recording_iter = patches.enter_context(ExitStack())
         """Keeps ``fetching`` open around the Trainer's ``iter`` call, which has no hook of its own."""
-        # ``_first_epoch`` is the epoch at which this process begins to train. In the current epoch,
-        # ``_skipped`` counts the batches that the Trainer's own resume has left out, and ``_batches`` those
-        # fetched since.
-        self._epoch = self._first_epoch = self._batches = self._step = self._epoch_length = 0
+        self._epoch = 0
+        self._epoch_length = 0
+        self._first_epoch = 0
+        """The epoch at which this process begins to train."""
         self._skipped = 0
+        """The batches of this epoch that the Trainer's own resume has left out."""
+        self._batches = 0
+        """The batches of this epoch that were fetched after the skipped ones."""
+        self._step = 0
         self._script_model = trainer.model
         self._accumulation: int = trainer.args.gradient_accumulation_steps
         """The script's value, from which the Trainer derives its number of steps."""
@@ -188,7 +202,7 @@ class Loop:
         self._deferred_hooks: Method | None = None
         self._iterator: Iterator[Any] | None = None
         """The restored iterator, which replaces the Trainer's own for the rest of the resumed epoch."""
-        self._has_loaded = self._has_fetched = self._is_complete = False
+        self._has_loaded = self._has_fetched = self._is_already_finished = False
         self._install(patches, trainer)
 
     @classmethod
@@ -197,7 +211,7 @@ class Loop:
 
     def _install(self, patches: ExitStack, trainer: Any) -> None:
         handler = trainer.callback_handler
-        wrap(patches, trainer, "_load_optimizer_and_scheduler", self._load_own_checkpoint)
+        wrap(patches, trainer, "_load_optimizer_and_scheduler", self._before_own_checkpoint)
         wrap(patches, handler, "on_train_begin", self._begin_training)
         wrap(patches, trainer, "_evaluate", self._evaluate)
         wrap(patches, handler, "on_epoch_begin", self._begin_epoch)
@@ -208,7 +222,8 @@ class Loop:
         wrap(patches, handler, "on_prediction_step", with_progress)
         wrap(patches, trainer, "_load_best_model", self._load_best_model)
 
-    def _load_own_checkpoint(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+    def _before_own_checkpoint(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        """Record the script's settings before the Trainer's own resume replaces them, which is no edit."""
         self._record_optimization()
         return original(*args, **kwargs)
 
@@ -217,30 +232,20 @@ class Loop:
 
     def _begin_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
-        self._record_optimization()
+        self._record_optimization()  # unless ``_before_own_checkpoint`` has done so
         self._settings.add("arguments", partial(transformers_arguments, trainer))
         self._settings.add_dataset("train_dataset", trainer.train_dataset)
         if trainer.args.auto_find_batch_size:
             self._settings.add_trait("the batch size that was found", trainer._train_batch_size)
         trainer.control = original(*args, **kwargs)
         self._max_steps = trainer.state.max_steps
-        excluded = [getattr(trainer, name, None) for name in NOT_RESTORED]
-        excluded += [
-            dataset for dataset in (trainer.train_dataset, trainer.eval_dataset) if isinstance(dataset, list)
-        ]
-        # Discovery skips the ``excluded`` objects, and saves these attributes even if they do not change.
-        always = [(trainer, name) for name in self.ALWAYS_RESTORED]
-        always += [(trainer.state, name) for name in ALWAYS_RESTORED_OF_STATE]
-        if isinstance(adapters := getattr(trainer.model, "peft_config", None), dict):
-            # A resume restores the base model, so a saved adapter must not name that of an edited script.
-            always += [(adapter, "base_model_name_or_path") for adapter in adapters.values()]
         self._session = TrainerSession(
             self._training,
             self._manager,
             self._patches,
             trainer.model_wrapped,
             [trainer.optimizer],
-            objects=ScriptObjects(self._roots, excluded, data=("data_collator",), always=always),
+            objects=self._script_objects(),
             parts=self._parts(),
             settings=self._settings,
             script_model=self._script_model,
@@ -251,6 +256,20 @@ class Loop:
             warn_of_deleted_best_model(trainer, self._training.catalog.directory)
         self._step = trainer.state.global_step
         return trainer.control
+
+    def _script_objects(self) -> ScriptObjects:
+        trainer = self._trainer
+        excluded = [getattr(trainer, name, None) for name in NOT_RESTORED]
+        excluded += [
+            dataset for dataset in (trainer.train_dataset, trainer.eval_dataset) if isinstance(dataset, list)
+        ]
+        # Discovery skips the ``excluded`` objects, and saves these attributes even if they do not change.
+        always = [(trainer, name) for name in self.ALWAYS_RESTORED]
+        always += [(trainer.state, name) for name in ALWAYS_RESTORED_OF_STATE]
+        if isinstance(adapters := getattr(trainer.model, "peft_config", None), dict):
+            # A resume restores the base model, so a saved adapter must not name that of an edited script.
+            always += [(adapter, "base_model_name_or_path") for adapter in adapters.values()]
+        return ScriptObjects(self._roots, excluded, data=("data_collator",), always=always)
 
     def _parts(self) -> dict[str, Part]:
         return {"callbacks": _exported_state(self._trainer.callback_handler.callbacks), LOOP_PART: self}
@@ -293,25 +312,32 @@ class Loop:
 
     def load(self, saved: LoopRecord) -> list[str]:
         """Take the saved position, and convert it if the batch size or the number of ranks has changed."""
-        trainer = self._trainer
         self._saved = saved
         self._has_loaded = True
         self._first_epoch = saved["epoch"]
         self._skipped = saved["skipped"]
-        self._is_complete = self._max_steps == saved["finished_at"]
         before, now = self._samples_per_step()
-        if before == now and saved["samples_per_batch"] == self._samples_per_batch():
-            self._is_complete |= trainer.state.global_step >= self._max_steps
-        else:
-            # Without ``args.max_steps``, the number of steps follows from the batch size, so it cannot be
-            # compared.
-            self._is_complete |= saved["finished_at"] is not None and trainer.args.max_steps <= 0
-            accumulation = trainer.args.gradient_accumulation_steps
-            samples = (self._skipped + saved["position"]["batches"]) * saved["samples_per_batch"]
-            batches = samples // self._samples_per_batch() // accumulation * accumulation
+        has_same_batches = before == now and saved["samples_per_batch"] == self._samples_per_batch()
+        self._is_already_finished = self._leaves_no_steps(saved, has_same_batches=has_same_batches)
+        if not has_same_batches:
             self._skipped = 0
-            self._saved = {**saved, "position": for_other_ranks(saved["position"], batches)}
+            self._saved = {**saved, "position": self._rescaled_position(saved)}
         return []
+
+    def _leaves_no_steps(self, saved: LoopRecord, *, has_same_batches: bool) -> bool:
+        if saved["finished_at"] == self._max_steps:
+            return True
+        if has_same_batches:
+            return bool(self._trainer.state.global_step >= self._max_steps)
+        # Without ``args.max_steps``, the number of steps follows from the batch size, and cannot be compared.
+        return saved["finished_at"] is not None and bool(self._trainer.args.max_steps <= 0)
+
+    def _rescaled_position(self, saved: LoopRecord) -> PositionRecord:
+        """Return the position after the same number of samples, rounded down to a whole step."""
+        accumulation = self._trainer.args.gradient_accumulation_steps
+        samples = (saved["skipped"] + saved["position"]["batches"]) * saved["samples_per_batch"]
+        batches = samples // self._samples_per_batch() // accumulation * accumulation
+        return for_other_ranks(saved["position"], batches)
 
     def _evaluate(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Evaluate, except in a resume: ``eval_on_start`` has had its evaluation before the restart."""
@@ -323,8 +349,8 @@ class Loop:
             original(path)
 
     @property
-    def _is_epoch_trained(self) -> bool:
-        return self._is_complete or self._epoch < self._first_epoch
+    def _is_epoch_already_trained(self) -> bool:
+        return self._is_already_finished or self._epoch < self._first_epoch
 
     @property
     def _is_between_epochs(self) -> bool:
@@ -333,7 +359,7 @@ class Loop:
         return saved["finished_at"] is not None and not (saved["skipped"] or saved["position"]["batches"])
 
     def _begin_epoch(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        if self._is_epoch_trained:
+        if self._is_epoch_already_trained:
             return self._trainer.control
         if self._session.is_resuming and self._is_between_epochs:
             # These hooks have never run, so the return to the position must not undo them.
@@ -359,7 +385,7 @@ class Loop:
             args.ignore_data_skip = False
         self._position.follow([loader])
         self._position.begin_epoch()
-        self._listening.enter_context(self._position.fetching())  # until the loop has called ``iter``
+        self._recording_iter.enter_context(self._position.fetching())  # until the loop has called ``iter``
 
     def _end_epoch(self) -> None:
         trainer = self._trainer
@@ -373,7 +399,7 @@ class Loop:
             self._position.begin_epoch()
 
     def _fetch(self, original: Method, iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
-        self._listening.close()
+        self._recording_iter.close()
         if self._session.is_resuming:
             self._return_to_position()
         self._end_step()
@@ -393,7 +419,7 @@ class Loop:
                     batch = next(iterator)
                 yield batch
 
-    def _iterate(self) -> Iterator[Any]:
+    def _iterate_resumed_epoch(self) -> Iterator[Any]:
         if self._position.layers.is_custom and hasattr(self._loader, "set_epoch"):
             self._loader.set_epoch(self._epoch)  # the replay has undone the Trainer's call
         iterator: Iterator[Any] = iter(self._loader)
@@ -401,9 +427,10 @@ class Loop:
 
     def _return_to_position(self) -> None:
         trainer = self._trainer
-        self._listening.close()
+        self._recording_iter.close()
         with self._session.returning():
-            source = Source(self._iterate, partial(iter, self._loader))
+            # The replay may have to pass through earlier epochs first.
+            source = Source(iterate=self._iterate_resumed_epoch, iterate_earlier=partial(iter, self._loader))
             self._iterator = self._position.return_to(self._saved["position"], [self._loader], source)
         trainer.args.ignore_data_skip = self._ignores_data_skip
         trainer.control.should_training_stop = False  # the script may have raised its limit
@@ -456,7 +483,8 @@ class Loop:
         self._end_step()
         self._session.close()
         if self._training.has_successor and not self._has_fetched:
-            # The Trainer would now delete the checkpoints of a later training in the same ``output_dir``.
+            # A restarted script passes through a finished training on its way to a later one. The Trainer
+            # would now delete the later training's checkpoints in the same ``output_dir``.
             self._patches.enter_context(replaced(vars(self._trainer.args), {"save_total_limit": None}))
 
     def _load_best_model(self, original: Method) -> Any:

@@ -1,10 +1,21 @@
 """The loop of Transformers 4.51 to 5.2, which is a single function with its position in local variables.
 
 A resume assigns those variables. The Trainer's own resume cannot stand in for that: it forgets the sum of the
-losses, and in some of these releases it misses the short step at the end of an epoch.
+losses, and in some of these releases it misses the short step at the end of an epoch. The function is::
 
-Of the counters in ``Loop``, ``_skipped`` has the batches of this epoch that the Trainer's own resume has left
-out, and ``_batches`` those fetched since. ``_is_complete`` means that the saved training had finished.
+    on_train_begin()                                        # _begin_training
+    for epoch in range(epochs_trained, num_train_epochs):
+        on_epoch_begin()                                    # _begin_epoch
+        for _ in range(updates_per_epoch):
+            batches, num_items = get_batch_samples(...)     # _fetch
+            for batch in batches:
+                step += 1                                   # the batch's index in the epoch
+        on_epoch_end()                                      # _on_epoch_end
+        _maybe_log_save_evaluate()                          # _log_save_evaluate
+
+To resume at batch 40 with 4 batches per update, ``_fetch`` adds 40 to ``step``, and answers the first 10
+calls with no batches. The base class loads that 40 into ``_batches``. Its ``_skipped`` counts any batches
+before those, which the Trainer's own resume has left out.
 """
 
 from __future__ import annotations
@@ -44,7 +55,7 @@ class SingleFunctionLoop(Loop):
     def _install(self, patches: ExitStack, trainer: Any) -> None:
         super()._install(patches, trainer)
         self._is_first_fetch = self._is_epoch_ending = False
-        self._trained_fetches = 0
+        self._fetches_to_skip = 0
         wrap(patches, trainer.callback_handler, "on_epoch_end", self._on_epoch_end)
         wrap(patches, trainer, "_maybe_log_save_evaluate", self._log_save_evaluate)
 
@@ -54,8 +65,9 @@ class SingleFunctionLoop(Loop):
         self._variables = self._patches.enter_context(closing(variables))
         self._first_epoch = variables["epochs_trained"]
         self._skipped = variables["steps_trained_in_current_epoch"]
+        # If there is a saved state, this replaces ``_first_epoch`` and ``_skipped`` with its values.
         control = super()._begin_training(original, *args, **kwargs)
-        self._epoch = variables["num_train_epochs"] if self._is_complete else self._first_epoch
+        self._epoch = variables["num_train_epochs"] if self._is_already_finished else self._first_epoch
         variables["epochs_trained"] = self._epoch
         variables["steps_trained_in_current_epoch"] = self._skipped
         if self._session.is_resuming:
@@ -79,12 +91,12 @@ class SingleFunctionLoop(Loop):
         if self._is_first_fetch:
             self._is_first_fetch = False
             self._loader = self._variables["epoch_dataloader"]  # ``resume_from_checkpoint`` replaces it
-            self._trained_fetches = self._batches // self._trainer.args.gradient_accumulation_steps
+            self._fetches_to_skip = self._batches // self._trainer.args.gradient_accumulation_steps
             if self._session.is_resuming:
                 self._variables["step"] += self._batches
                 self._return_to_position()
-        if self._trained_fetches:  # the loop always makes the fetches of a whole epoch
-            self._trained_fetches -= 1
+        if self._fetches_to_skip:  # the loop always makes the fetches of a whole epoch
+            self._fetches_to_skip -= 1
             return [], None
         return super()._fetch(original, iterator, *args, **kwargs)
 

@@ -1,10 +1,14 @@
-"""The loop of Transformers 5.3 and later, which passes its position from one method to the next.
+"""The loop of Transformers 5.3 and later, which is split into methods that pass on its position.
 
-A resume replaces the arguments of ``_run_epoch``, so that the Trainer counts the trained batches as skipped.
-``_skip_batches`` keeps it from really skipping them, because ``Loop`` returns the loader there.
+Suppose that a script has used ``resume_from_checkpoint`` at batch 10 of epoch 3, and that the newest snapshot
+is from batch 14. The base class then loads ``_first_epoch = 3``, ``_skipped = 10`` and ``_batches = 4``:
 
-Of the counters in ``Loop``, ``_skipped`` has the batches of this epoch that the Trainer's own resume has left
-out, and ``_batches`` those fetched since. Only ``_skipped`` is left for the Trainer to skip.
+1. ``_run_epoch`` returns immediately for epochs 0 to 2.
+2. In epoch 3, it tells the Trainer that 14 batches are trained, so that the Trainer's counters are right.
+3. ``_skip_batches`` lets the Trainer skip only 10, which gives it the same loader as before the restart.
+4. At the first fetch, the base class advances that loader by the other 4, with their saved RNG state.
+
+Without ``resume_from_checkpoint``, ``_skipped`` is 0.
 """
 
 from __future__ import annotations
@@ -91,12 +95,12 @@ class SplitLoop(Loop):
 
     def _run_epoch(self, original: Method, **arguments: Any) -> None:
         trainer = self._trainer
-        if self._is_epoch_trained:
-            trainer.control.should_training_stop = self._is_complete
+        if self._is_epoch_already_trained:
+            trainer.control.should_training_stop = self._is_already_finished
             self._epoch += 1
             return
         # ``_begin_batches`` opens a context in this stack, which records the Trainer's ``iter`` call.
-        with self._listening:
+        with self._recording_iter:
             self._begin_batches(arguments["train_dataloader"], arguments["steps_in_epoch"])
             if self._session.is_resuming:
                 # Any value but None selects the Trainer's resume path. ``Loop`` keeps it from reading files

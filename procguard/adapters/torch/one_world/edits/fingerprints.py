@@ -63,6 +63,7 @@ class BaseModel(msgspec.Struct):
     def of(cls, model: nn.Module) -> BaseModel:
         pretrained = [module for module in model.modules() if _name_of(module)]
         weights = {name: parameter for name, parameter in model.named_parameters() if not is_lazy(parameter)}
+        # Both front ends have called ``note_seed``. The current seed may be the Trainer's own.
         is_seeded = bool(_was_seeded)
         # Only the weights that come from files are the same after a restart.
         if pretrained and not is_seeded:
@@ -84,14 +85,16 @@ class BaseModel(msgspec.Struct):
         Neither a new path to the same weights nor a new random initialization is a difference.
         """
         is_renamed = self.name != saved.name
-        if not (shared := self.checksums.keys() & saved.checksums.keys()):
+        if not (comparable := self.checksums.keys() & saved.checksums.keys()):
             return is_renamed
-        share = sum(self.checksums[key] != saved.checksums[key] for key in shared) / len(shared)
         if not (is_renamed or self.is_frozen):
-            return False
+            return False  # only the initial values of trained weights can differ, and a resume replaces those
+        changed = sum(self.checksums[key] != saved.checksums[key] for key in comparable)
         if self.is_seeded and saved.is_seeded:
-            return share > 0
-        return bool(self.name) and share > RANDOM_SHARE_MAX
+            return changed > 0
+        # Without a seed, only weights from files are reproducible, and even their model may have a new head.
+        is_pretrained = bool(self.name)
+        return is_pretrained and changed / len(comparable) > RANDOM_SHARE_MAX
 
 
 def _name_of(module: nn.Module) -> str:

@@ -1,11 +1,14 @@
 """Keeps the saved learning rate schedule in force, as the optimizer's state does for its own arguments.
 
-Discovery restores only a scheduler's progress. Its arguments would be those of the edited script, and would
-overwrite the restored learning rate after one step. A schedule must fit the length of the training, however.
-So if that has changed, only the base rates are restored.
+Suppose that a user edits a script, and resumes its job. Discovery restores only what training has changed,
+such as a scheduler's ``last_epoch``. The scheduler would keep its edited arguments, and would overwrite the
+restored learning rate after one step. So this part saves those arguments. The edit decides what it restores:
 
-*Discovery* is ``state.attributes``, which saves the attributes that training changes. A *stock* schedule is
-one that Transformers builds from ``lr_scheduler_type``.
+- The training has the same length: all arguments, so the old schedule continues.
+- It has another length, such as 5 epochs instead of 3: only the base rates, because the schedule must fit.
+- The scheduler has another class: nothing. The base rates come from the restored optimizer.
+
+A *stock* schedule is one that Transformers builds from ``lr_scheduler_type``.
 """
 
 from __future__ import annotations
@@ -67,6 +70,7 @@ class Schedules:
         )
 
     def load(self, record: SchedulesRecord) -> list[str]:
+        """Restore the arguments. Return the names of those that could not be restored."""
         saved = record["schedules"]
         lost = []
         saved_kinds = [entry["kind"] for entry in saved]

@@ -1,11 +1,15 @@
 """Lists what differs from the saved job in one message, in the terms of a Trainer's user.
 
-An edited setting is *applied* if the script's new value is in force after the resume, and *overridden* if the
-checkpoint has replaced it. The same settings, with further *traits* of the model and the data, form the
-*identity* by which ``auto.matching`` tells the trainings of one script apart.
+A front end adds the script's settings by name, such as "max_epochs" or "hparams.dropout". It adds the
+Trainer's and the module's as the group "arguments". The base class keeps their initial values as text in
+``_own``, and a function that reads each group's live values in ``_readers``. They have two uses:
 
-The base class keeps the script's initial values as text in ``_own``, and the functions that read their live
-values in ``_readers``. Its ``report`` calls ``_log_edits``. A *trial* is one run of a hyperparameter search.
+- Before the load, ``identity`` and ``differences`` tell the trainings of one script apart, such as the
+  *trials* of a hyperparameter search. Further *traits* of the model and the data count only for this.
+- After the load, ``_log_edits`` reports the user's edits. A higher "max_epochs" is *applied*. A new learning
+  rate is *overridden*, because the checkpoint has replaced it.
+
+The *base model* is the name and checksums of the weights that the script starts from.
 """
 
 from __future__ import annotations
@@ -101,7 +105,11 @@ class TrainerScriptSettings(ScriptSettings):
             self._other_traits[f"the samples of {name}"] = selection
 
     def identity(self, trial: str | None, *, is_model_new: bool) -> Identity:
-        """Return what tells this training from others. A model that has been trained holds state instead."""
+        """Return what tells this training from others.
+
+        A model that is not new comes from the previous training. Its weights are then a result of training,
+        and no choice of the script, so the model is left out.
+        """
         settings = self._own | self._other_traits
         if is_model_new:
             settings |= self._model_traits
@@ -109,17 +117,23 @@ class TrainerScriptSettings(ScriptSettings):
             settings.pop(BASE_MODEL, None)
         if trial is not None:
             settings[TRIAL] = trial
-        # A different *essential* setting suggests another trial. An *adjustable* one, such as the length, may
-        # be edited between two launches of the same training.
+        # A different *essential* setting suggests another trial. So does any other difference in a job with
+        # several trainings, unless the setting is *adjustable* between launches. See ``auto.matching``.
         essential = [TRIAL, STRUCTURE, OPTIMIZERS, *self._readers["the optimizer"]()]
+        return Identity(settings, essential, self._adjustable(settings), int(self._own[RANKS]))
+
+    def _adjustable(self, settings: Mapping[str, str]) -> list[str]:
+        """Return the names of the Trainer's arguments, the schedule's, and possible copies of the length."""
+        # Trainings that differ in a module's hyperparameters or in their seed are separate experiments.
         arguments = {name for name in self._readers["arguments"]() if "hparams." not in name} - {DATA_SEED}
-        lengths = {settings.get(name) for name in LENGTHS}  # a module may keep a copy for its schedule
-        adjustable = [
+        # A module may keep the length under any name, so only its value shows a copy. An unrelated setting is
+        # mistaken for one only if it equals a length in both of the compared trainings.
+        lengths = {settings.get(name) for name in LENGTHS}
+        return [
             name
             for name, value in settings.items()
             if name in arguments or "scheduler" in name or value in lengths
         ]
-        return Identity(settings, essential, adjustable, int(self._own[RANKS]))
 
     def differences(self, own: Identity, stored: Identity) -> list[str]:
         """Return the settings that both identities have, with different values."""
