@@ -1,10 +1,16 @@
 """Splits a state dict into structure and tensors for a snapshot.
 
-The *structure* is the state dict as nested lists, with a placeholder for each tensor. Describing a tensor
-(its key, its shard and the ranks that hold it) is slow, and the result rarely changes. So a capture reuses
-the previous placeholders in their order, and then compares a signature of all tensors with the previous one.
-If that differs, it describes the changed tensors, and rebuilds the structure from the first top-level entry
-that is affected.
+The *structure* is the state dict as nested lists, with a *placeholder* for each tensor. For example,
+``{"model": {"w": w}, "step": 7}`` has two *sections* (top-level keys), and becomes::
+
+    ["dict", "model", ["dict", "w", ["tensor", "model.w", ...]], "step", 7]
+
+Describing a tensor (its key, its shard and the ranks that hold it) is slow, and the result rarely changes. So
+``capture`` works optimistically:
+
+1. ``_traverse`` builds the structure, and hands out the previous capture's placeholders in their order.
+2. A cheap *signature* of all tensors shows whether that was right. Usually it was, and the capture is done.
+3. Otherwise, ``_describe_all`` describes the changed tensors, and ``_rebuild_sections`` fixes the structure.
 """
 
 from __future__ import annotations
@@ -63,7 +69,7 @@ class _Sharding(NamedTuple):
 
 
 class _CacheEntry(NamedTuple):
-    fingerprint: tuple[Any, ...]
+    properties: tuple[Any, ...]
     """The tensor's shape, dtype, sharding and role. A change invalidates this cache entry."""
     node: list[Any]
     """The placeholder for the tensor in ``Capture.structure``."""
@@ -139,7 +145,7 @@ class Capturer:
 
     def capture(self, state: dict[str, Any]) -> Capture:
         """Split ``state``. Raises ``UnsupportedState`` if it contains a value that cannot be saved."""
-        structure, paths, tensors, starts = self._traverse(state)
+        structure, paths, tensors, section_starts = self._traverse(state)
         data: Sequence[torch.Tensor] = tensors
         specs: Sequence[Any] = (None,) * len(tensors)
         if not {*map(type, tensors)} <= {*PLAIN_TENSOR_TYPES}:
@@ -153,13 +159,11 @@ class Capturer:
         frozen = [name for name, parameter in parameters.items() if not parameter.requires_grad]
         signature = _Signature((paths, metadata, specs), (len(parameters), frozen), _aliases(data))
         if signature != self._last.signature:
-            used = self._last.nodes
+            used_nodes = self._last.nodes
             self._last = self._describe_all(signature, zip(paths, tensors, data, specs, strict=True))
             self._devices = record_devices(zip(self._last.keys, data, strict=True), parameters.values())
-            # Usually only the data position has other tensors, and the entries before it are right.
-            kept = bisect_right(starts, _common_length(used, self._last.nodes)) - 1
-            rest = self._traverse(dict(islice(state.items(), kept, None)), starts[kept])[0]
-            structure[1 + 2 * kept :] = rest[1:]  # after the tag, each entry is a key and a value
+            first_wrong = _common_length(used_nodes, self._last.nodes)
+            self._rebuild_sections(structure, state, section_starts, first_wrong)
         last = self._last
         tensors_by_key = dict(zip(last.keys, tensors, strict=True))
         data_by_key = dict(zip(last.keys, data, strict=True))
@@ -174,23 +178,35 @@ class Capturer:
             self._devices,
         )
 
-    def _traverse(
-        self, state: dict[str, Any], first: int = 0
-    ) -> tuple[list[Any], list[KeyPath], list[torch.Tensor], list[int]]:
-        """Return the structure, the tensors with their paths, and how many tensors precede each entry.
+    def _rebuild_sections(
+        self, structure: list[Any], state: dict[str, Any], section_starts: list[int], first_wrong: int
+    ) -> None:
+        """Rebuild ``structure`` in place, from the section that holds tensor number ``first_wrong``.
 
-        The structure is right if the last description, from its tensor ``first``, still is.
+        Usually only the data position has other tensors, so the model's and optimizer's sections stay.
+        """
+        kept_sections = bisect_right(section_starts, first_wrong) - 1
+        later_sections = dict(islice(state.items(), kept_sections, None))
+        rebuilt = self._traverse(later_sections, first_tensor=section_starts[kept_sections])[0]
+        structure[1 + 2 * kept_sections :] = rebuilt[1:]  # after "dict", each section is a key and a value
+
+    def _traverse(
+        self, state: dict[str, Any], first_tensor: int = 0
+    ) -> tuple[list[Any], list[KeyPath], list[torch.Tensor], list[int]]:
+        """Return the structure, the paths, the tensors, and how many tensors precede each section.
+
+        The tensors get the placeholders of the last description, beginning with number ``first_tensor``.
         """
         self._paths: list[KeyPath] = []
         self._tensors: list[torch.Tensor] = []
-        self._placeholders = iter(self._last.nodes[first:])
+        self._placeholders = iter(self._last.nodes[first_tensor:])
         structure = ["dict"]
-        starts = [0]
+        section_starts = [0]
         try:
             for key, value in state.items():
                 structure += self._node({key: value}, ())[1:]
-                starts.append(len(self._paths))
-            return structure, self._paths, self._tensors, starts
+                section_starts.append(len(self._paths))
+            return structure, self._paths, self._tensors, section_starts
         finally:
             self._tensors = []
 
@@ -249,30 +265,52 @@ class Capturer:
         """Describe all tensors, reusing the cached entries that still apply."""
         last = self._last
         aliases = signature.aliases
-        kept = signature.common_tensors(last.signature)
-        entries = last.entries[:kept]
-        taken = set(last.keys[:kept])
-        cache = {last.paths[entry.shard.key]: entry for entry in last.entries[kept:]}
-        for path, tensor, data, spec in islice(found, kept, None):
+        kept_tensors = signature.common_tensors(last.signature)
+        entries = last.entries[:kept_tensors]
+        taken = set(last.keys[:kept_tensors])
+        cache = {last.paths[entry.shard.key]: entry for entry in last.entries[kept_tensors:]}
+        for path, tensor, data, spec in islice(found, kept_tensors, None):
             parameter = self._model.parameter_at(path)
             is_frozen = self._model.is_frozen_at(path)
-            fingerprint = _metadata_of(data), spec, parameter is not None, is_frozen
+            properties = _metadata_of(data), spec, parameter is not None, is_frozen
             entry = cache.get(path)
-            if entry is None or entry.fingerprint != fingerprint or entry.shard.key in taken:
+            if entry is None or entry.properties != properties or entry.shard.key in taken:
                 key = ".".join(map(str, path))
                 while key in taken:  # different paths can give one key: {"a.b": x, "a": {"b": y}}
                     key += "#"
                 node, shard = self._describe(tensor, _dense(data, path), path, key)
                 entry = _CacheEntry(
-                    fingerprint, node, shard._replace(is_frozen=is_frozen), parameter is not None, spec
+                    properties, node, shard._replace(is_frozen=is_frozen), parameter is not None, spec
                 )
             entries.append(entry)
             taken.add(entry.shard.key)
         shards = [entry.shard for entry in entries]
         nodes = [entry.node for entry in entries]
         keys = [shard.key for shard in shards]
-        # Store tied tensors once. An alias either shares the original's bytes (``same_as``), or takes its
-        # placeholder and has no shard at all (``references``).
+        references = self._tie(aliases, entries, shards, nodes)
+        return _Description(
+            signature,
+            entries,
+            nodes,
+            keys,
+            frozenset(entry.shard.key for entry in entries if entry.is_trained),
+            [shard for shard in shards if 0 not in shard.sizes and shard.key not in references],
+            dict(zip(keys, signature.columns[0], strict=True)),
+            {keys[index]: keys[first] for index, first in aliases.items()},
+        )
+
+    def _tie(
+        self,
+        aliases: dict[int, int],
+        entries: list[_CacheEntry],
+        shards: list[ShardSpec],
+        nodes: list[list[Any]],
+    ) -> set[str]:
+        """Edit ``shards`` and ``nodes`` to store tied tensors once. Return the keys that need no shard.
+
+        An output layer that is tied to the embedding keeps its shard, which shares the bytes (``same_as``).
+        One rank's own reference to a replicated weight just takes that weight's placeholder.
+        """
         references = set()
         for index, first in aliases.items():
             tied = entries[index]
@@ -285,16 +323,7 @@ class Capturer:
                 # The rank that stores the original may lack this entry, so it cannot add a chunk for it.
                 nodes[index] = original.node
                 references.add(tied.shard.key)
-        return _Description(
-            signature,
-            entries,
-            nodes,
-            keys,
-            frozenset(entry.shard.key for entry in entries if entry.is_trained),
-            [shard for shard in shards if 0 not in shard.sizes and shard.key not in references],
-            dict(zip(keys, signature.columns[0], strict=True)),
-            {keys[index]: keys[first] for index, first in aliases.items()},
-        )
+        return references
 
     def _describe(
         self, tensor: Any, data: torch.Tensor, path: KeyPath, key: str

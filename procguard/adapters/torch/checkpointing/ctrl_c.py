@@ -92,7 +92,10 @@ class CtrlC:
             if get_worker_info() is None:
                 raise KeyboardInterrupt
         elif self.is_pending or not self._has_progress:
-            self.is_pending, self.is_urgent = False, self.is_pending or self.is_urgent
+            # This is a second Ctrl-C, or no step has ended, so there is no new progress to save.
+            if self.is_pending:
+                self.is_urgent = True
+            self.is_pending = False
             self.was_raised = True
             raise KeyboardInterrupt
         else:

@@ -5,6 +5,10 @@ waits for a write end when it has stalled for some time, so that a hung disk can
 
 A ``Write`` runs on its own thread. Its ``await_others(seconds)`` waits until the checkpoint is published, or
 until the other writers have made no progress for that long.
+
+``begin`` and ``write_final`` start the checkpoints that all ranks have agreed on. ``_start`` tracks them, so
+that the schedule knows of a running or failed write. ``write_now`` and ``begin_extra`` are one rank's own
+decision in an emergency, and are not tracked.
 """
 
 from __future__ import annotations
@@ -63,7 +67,7 @@ class DiskWrites:
             write.wait(STALL_S)
 
     def write_now(self, step: int, content: Content) -> None:
-        """Write a checkpoint that no vote has decided on, and wait briefly for the other ranks."""
+        """Write a snapshot before NaN weights overwrite it, and wait briefly for the other ranks."""
 
         def work(write: Write) -> None:
             write.write(*content())
@@ -77,7 +81,7 @@ class DiskWrites:
             write.wait(STALL_S)
 
     def begin_extra(self, part: Part, read: ReadChunk) -> None:
-        """Start a write that nothing waits for. Thread-safe."""
+        """Start a write from another thread, for example while a lost lighthouse blocks training."""
         Write(self._directory, part.step, self._keep).start(lambda write: write.write(part, read))
 
     def is_writing(self, on_failure: Callable[[], None]) -> bool:
@@ -108,14 +112,23 @@ class DiskWrites:
         is_writer: bool,
         is_complete: bool,
     ) -> bool:
-        """Write the last checkpoint, and return whether it is published. See ``Snapshotter.finish``."""
+        """Write the last checkpoint, and return whether it is published.
+
+        Args:
+            waits_for_ranks: block until the other ranks have written their parts too.
+            is_writer: False if another replica should write it, and this one only if that one stalls.
+            is_complete: whether the training has run to its end, which a marker file then records.
+        """
         max_wait_s = FINAL_STALL_S if waits_for_ranks else 0.0
+        earlier = self._write
+        if earlier is not None and earlier.step != step:
+            earlier.cancel("the final checkpoint replaces it")
 
         def work(write: Write, part: Part, read: ReadChunk) -> None:
             # A periodic write of this step is under way, so let it finish unless it stalls.
             if earlier is not None and earlier.step == step:
                 while earlier.is_running and earlier.stalled_s < STALL_S:
-                    write.await_others(0.0)
+                    write.await_others(0.0)  # sleeps between its polls of the directory
             # Another replica is the writer. If it publishes the checkpoint, ``write.write`` has nothing to
             # do.
             if not is_writer:
@@ -127,8 +140,6 @@ class DiskWrites:
             if is_complete and write.is_published and not ranks.rank:
                 mark_finished(self._directory, part.step)
 
-        if (earlier := self._write) is not None and earlier.step != step:
-            earlier.cancel("the final checkpoint replaces it")
         write = self._start(step, content, work)
         write.wait(FINAL_STALL_S)
         if write.is_published:
@@ -144,7 +155,7 @@ class DiskWrites:
         return write.is_published
 
     def retract(self, replica: str) -> None:
-        """Set aside the last checkpoint that this rank has written.
+        """Set aside the checkpoint of this rank's last tracked write.
 
         Call this if the replica's weights have diverged from its peers', so that no resume loads them.
         """

@@ -54,6 +54,12 @@ class Mirrored(NamedTuple):
     """The Unix time at which the snapshot was taken."""
 
 
+class _NodeAddress(NamedTuple):
+    hostname: str
+    peer: Peer
+    """Where the node's snapshot server listens, and the node's ranks."""
+
+
 def needs_mirror(capture: Capture, nodes: Sequence[str]) -> bool:
     """Return whether some node has no copy of this rank's parameters or optimizer state.
 
@@ -70,7 +76,7 @@ class Mirroring:
         self._link = link
         self._ranks = ranks
         self._nodes = nodes
-        self._neighbors = [rank for rank, node in enumerate(nodes) if node == nodes[ranks.rank]]
+        self._local_ranks = [rank for rank, node in enumerate(nodes) if node == nodes[ranks.rank]]
         self.newest: Mirrored | None = None
         """The newest snapshot that all ranks have mirrored."""
         self._held: list[list[str]] = []
@@ -106,33 +112,25 @@ class Mirroring:
         ``kept`` is the result of ``find_mirrored``. Its missing mirrors are sent immediately.
         """
         ranks = self._ranks
-        link = self._link
-        own = None
-        is_wanted = is_wanted and len(self._neighbors) < ranks.size and MIRRORS.read(os.environ) is not False
-        try:
-            if is_wanted and ranks.rank == self._neighbors[0]:
-                host = healing_address(reachable_address(TrainerSettings.read().master_addr))
-                own = [socket.gethostname(), msgspec.to_builtins(link.listen(host, self._neighbors))]
-        except (OSError, ConfigError) as error:
-            _log.warning("Snapshots are not mirrored, %s: %s", CONSEQUENCE, error)
-        found = [of_rank for of_rank in ranks.gather(own) if of_rank]
-        # Each node's first rank has offered an address. Mirroring needs one from every node.
-        if len(found) < len(set(self._nodes)):
+        has_other_nodes = len(self._local_ranks) < ranks.size
+        is_enabled = is_wanted and has_other_nodes and MIRRORS.read(os.environ) is not False
+        addresses = self._exchange_addresses(offers_own=is_enabled)
+        if len(addresses) < len(set(self._nodes)):  # some node has mirrors disabled, or cannot listen
             self.drop()
             return False
-        peers = [msgspec.convert(peer, resolved(Peer)) for _, peer in found]
-        place = next(index for index, peer in enumerate(peers) if ranks.rank in peer.ranks)
-        target_of = targets([name for name, _ in found])
-        target = peers[target_of[place]]
-        is_paired = True
-        target_name, _ = found[target_of[place]]
+        peers = [address.peer for address in addresses]
+        this_node = next(index for index, peer in enumerate(peers) if ranks.rank in peer.ranks)
+        target_of = targets([address.hostname for address in addresses])
+        target_name, target = addresses[target_of[this_node]]
         self._target = f"{target_name} ({target.host}, port {target.port})"
+        is_paired = True
         try:
-            if own is not None:
-                source = peers[target_of.index(place)]
-                following = peers[(place + 1) % len(peers)]
-                link.pair(session, source.ranks, kept.name if kept else "", following)
-            link.open(session, ranks.rank, target)
+            if ranks.rank == self._local_ranks[0]:
+                sender = peers[target_of.index(this_node)]  # the node whose target is this one
+                # Apart from the copies, each node watches the heartbeats of the next one, to notice its loss.
+                next_node = peers[(this_node + 1) % len(peers)]
+                self._link.pair(session, sender.ranks, keep=kept.name if kept else "", watch=next_node)
+            self._link.open(session, ranks.rank, target)
         except OSError as error:
             _log.warning("Snapshots are not mirrored, %s: %s", CONSEQUENCE, error)
             is_paired = False
@@ -141,6 +139,21 @@ class Mirroring:
         if is_paired and kept and kept.name not in self._held[target.ranks[0]]:
             self.send(kept.by_rank[ranks.rank].slot, kept.name)
         return is_paired
+
+    def _exchange_addresses(self, *, offers_own: bool) -> list[_NodeAddress]:
+        """Return the addresses of the nodes that accept mirrors, from their first ranks. Collective."""
+        offer = None
+        try:
+            if offers_own and self._ranks.rank == self._local_ranks[0]:
+                host = healing_address(reachable_address(TrainerSettings.read().master_addr))
+                offer = [
+                    socket.gethostname(),
+                    msgspec.to_builtins(self._link.listen(host, self._local_ranks)),
+                ]
+        except (OSError, ConfigError) as error:
+            _log.warning("Snapshots are not mirrored, %s: %s", CONSEQUENCE, error)
+        offers = filter(None, self._ranks.gather(offer))
+        return [_NodeAddress(hostname, msgspec.convert(peer, resolved(Peer))) for hostname, peer in offers]
 
     def begin(self, snapshot: str, step: int) -> None:
         """Record that a snapshot will be mirrored. ``send`` follows when it is sealed."""
@@ -153,7 +166,7 @@ class Mirroring:
         # The target must not overwrite the last complete mirror.
         keep = self.newest.snapshot if self.newest else ""
         # The mirrors that this node receives must leave room for its ranks to return to their peak memory.
-        reserved = len(self._neighbors) * below_peak_bytes()
+        reserved = len(self._local_ranks) * below_peak_bytes()
         try:
             self._link.copy(slot, snapshot, keep, reserved)
         except OSError as error:
@@ -177,13 +190,17 @@ class Mirroring:
         )
 
     def observe(self, agreed: Vote) -> None:
-        """Record what the all-reduced vote says about the copy in progress."""
-        if self._sending is None or (agreed.is_mirroring and not agreed.abandons_mirror):
+        """Record the outcome of the copy in progress. A flag in ``agreed`` is set if any rank has set it."""
+        if self._sending is None:
             return
-        if agreed.abandons_mirror or self._outcome is None:
-            self._pace.copy_failed(self._voted_at if agreed.mirror_failed else -inf)
-            if agreed.mirror_failed:
-                self._failures += 1
+        if agreed.is_mirroring and not agreed.abandons_mirror:
+            return  # some rank is still sending, and none has failed
+        if agreed.mirror_failed:
+            self._pace.copy_failed(self._voted_at)  # delays the next copy
+            self._failures += 1
+        elif agreed.abandons_mirror or self._outcome is None:
+            # The snapshot itself has failed on some rank. A failure time of ``-inf`` delays nothing.
+            self._pace.copy_failed(-inf)
         else:
             self.newest = self._sending
             self._failures = 0

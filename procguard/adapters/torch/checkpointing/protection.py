@@ -3,11 +3,19 @@
 The job is *protected* while it has a snapshot that it could resume from. The first snapshot is *rehearsed*:
 decoded and validated as in a resume, without its data. After a failed snapshot, the job warns once, and tries
 again at growing intervals.
+
+``Snapshotter`` calls ``failed`` or ``saved`` after each attempt. A saved snapshot can have four flaws:
+
+- An *obstacle*: training has changed the model's structure. The job is unprotected while that lasts.
+- A *rehearsal error*: a resume would reject it. The job stays unprotected, since only the first is rehearsed.
+- A *caveat*: a resume works, but may train on other batches.
+- *Unsaved values*: a resume works without them. The line "The job is protected" names them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import Enum, auto
 from typing import NamedTuple
 
 import msgspec
@@ -37,6 +45,12 @@ class RestoreCheck(NamedTuple):
     """Returns why this rank's resume from its latest snapshot may not be exact, or an empty string."""
 
 
+class _Rehearsal(Enum):
+    PENDING = auto()
+    PASSED = auto()
+    FAILED = auto()
+
+
 class Protection:
     """Follows the outcomes of the snapshots that ``Snapshotter`` takes.
 
@@ -60,10 +74,12 @@ class Protection:
         self._ranks = ranks
         self._console = console
         self._topic = topic
-        self._outlives_process = outlives_process
+        self._launcher_holds_snapshots = outlives_process
         self.step = 0
-        """The newest step that the job could resume from."""
-        self._is_checked = self._has_warned = self._is_unrestorable = False
+        """The newest step that the job could resume from. After a resume, ``Snapshotter`` sets it."""
+        self._rehearsal = _Rehearsal.PENDING
+        self._has_warned = False
+        """Whether the user was last told that the job is unprotected."""
         self._pause_length = self._steps_to_skip = 0
         self._caveat = ""
 
@@ -81,9 +97,10 @@ class Protection:
         self._warn(f"a snapshot failed on {failure}")
 
     def lacks_memory(self) -> None:
-        if not self._outlives_process:
+        """Record that no snapshot fits in memory, so that the launcher holds none any longer."""
+        if not self._launcher_holds_snapshots:
             return
-        self._outlives_process = False
+        self._launcher_holds_snapshots = False
         self._console.warn(
             f"memory {self._topic}",
             f"The job is unprotected between its checkpoints since step {self.step}, because no snapshot "
@@ -100,11 +117,11 @@ class Protection:
         if state.obstacle:
             self._warn(f"its snapshots cannot be restored: {state.obstacle}")
             return
-        if self._is_checked:
-            self._mention(self._check.caveat())
+        if self._rehearsal is not _Rehearsal.PENDING:
+            self._warn_of_caveat(self._check.caveat())
         elif not self._check_first(state.metadata.part, is_copied):
             return
-        if is_copied and not self._is_unrestorable:
+        if is_copied and self._rehearsal is _Rehearsal.PASSED:
             self.step = step
             if self._has_warned:
                 self._has_warned = False
@@ -116,23 +133,23 @@ class Protection:
         found = self._ranks.gather(self._rehearse(part) if is_copied else None)
         if None in found:
             return False
-        self._is_checked = True
-        sizes, lacking, problems = zip(*found, strict=True)
-        if problem := next(filter(None, problems), ""):
-            self._is_unrestorable = True
-            self._has_warned = False
-            self._warn(f"its snapshots cannot be restored: {problem}")
+        sizes, unsaved_values, errors = zip(*found, strict=True)
+        if error := next(filter(None, errors), ""):
+            self._rehearsal = _Rehearsal.FAILED
+            self._has_warned = False  # this lasting reason replaces that of any earlier warning
+            self._warn(f"its snapshots cannot be restored: {error}")
             return True
+        self._rehearsal = _Rehearsal.PASSED
         self._console.withdraw(self._topic)  # an earlier attempt may have warned
-        self._mention(max(self._ranks.gather(self._check.caveat())))
-        # An earlier attempt has already printed this line.
+        self._warn_of_caveat(max(self._ranks.gather(self._check.caveat())))
+        # If the job has resumed after a restart, an earlier attempt has already printed this line.
         is_restarted = self.step and TrainerSettings.read().restart_count
-        if self._outlives_process and not (is_restarted or self._caveat):
+        if self._launcher_holds_snapshots and not (is_restarted or self._caveat):
             text = f"The job is protected: its snapshot of step {part.step} has {format_bytes(sum(sizes))}."
-            if names := sorted({name for of_rank in lacking for name in of_rank}):
+            if names := sorted({name for of_rank in unsaved_values for name in of_rank}):
                 text += f" It lacks {join_names(names, NAMES_MAX)}, which cannot be saved."
             self._console.show(text)
-            self._has_warned = False
+            self._has_warned = False  # so that ``saved`` does not add "protected again"
         return True
 
     def _rehearse(self, part: Part) -> tuple[int, list[str], str]:
@@ -145,7 +162,7 @@ class Protection:
         except Exception as error:  # noqa: BLE001  # a resume would fail in the same way, and the user is told
             return 0, [], error_text(error)
 
-    def _mention(self, caveat: str) -> None:
+    def _warn_of_caveat(self, caveat: str) -> None:
         if caveat and not self._caveat:
             self._caveat = caveat
             text = f"The job is saved, but a resume may train on other batches, because {caveat}."

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
 from procguard.adapters.torch.checkpointing.reader import Reader
-from procguard.adapters.torch.checkpointing.resuming.recovery import SnapshotRecovery as Consolidation
+from procguard.adapters.torch.checkpointing.resuming.recovery import SnapshotRecovery
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.env import TrainerSettings
 from procguard.errors import CheckpointError
@@ -33,6 +33,8 @@ from procguard.snapshots.format import Damaged, Part, TensorNode, leaves, skelet
 from procguard.snapshots.slots import RESUMES_MAX, Slot, Snapshot, session_of, snapshots_in
 from procguard.snapshots.storage.failures import use_directory
 from procguard.system.logs import once_per_console
+
+Consolidation = SnapshotRecovery  # its name in earlier releases
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
@@ -58,6 +60,10 @@ class Resumed(NamedTuple):
     is_restored: bool
     """Whether the state came from memory, in which a new node has just received it from a mirror."""
 
+    @property
+    def is_from_memory(self) -> bool:
+        return self.slot is not None
+
 
 class Resumption:
     """Selects and reads the state to resume from. Collective: an error on one rank is raised on all.
@@ -67,7 +73,8 @@ class Resumption:
         is_only_replica: whether no other replica can heal this one.
 
     Attributes:
-        reached_step: after ``run``, the highest step that the latest attempt has left a trace of.
+        reached_step: after ``run``, the highest step that the latest attempt has left a trace of. It
+            only serves to report lost steps, and does not affect the choice.
     """
 
     def __init__(
@@ -83,8 +90,8 @@ class Resumption:
         self._is_only_replica = is_only_replica
         self._memory = memory
         slots = memory.slots
-        self._has_consolidated = False
-        self._restored: str | None = None
+        self._has_tried_recovery = False
+        self._recovered_in_memory: str | None = None
         """The name of the snapshot that ``SnapshotRecovery`` has completed in memory, if any."""
         sealed = filter(None, (slot.read_sealed() for slot in slots))
         indexes = [held.metadata for held in (*sealed, *(mirrors or ()))]
@@ -107,11 +114,10 @@ class Resumption:
         """
         damaged: list[int] = []
         problems: list[str | None] = []
-        _, step, session = max(self._ranks.gather(self._trace))
-        self.reached_step = max(self._ranks.gather(max(step, self._staged_step(session))))
+        self.reached_step = self._find_reached_step()
         while candidates := [
             candidate
-            for candidate in self._candidates()
+            for candidate in self._collect_candidates()
             if candidate.snapshot or candidate.step not in damaged
         ]:
             best = max(candidates)
@@ -125,19 +131,11 @@ class Resumption:
             outcome = self._ranks.run_on_all_ranks(attempt)
             problems = self._ranks.gather(outcome if isinstance(outcome, str) else None)
             if not isinstance(outcome, str) and not any(problems):
-                # Only an untrusted candidate can be newer than the best one.
-                if (newest := max(candidate.step for candidate in candidates)) > best.step:
-                    self._warn(
-                        f"Skipping the snapshot of step {newest}: the last {RESUMES_MAX} restarts from it "
-                        "failed before they completed a step"
-                    )
                 slot = snapshot.by_rank[self._ranks.rank].slot if snapshot else None
-                if any(self._ranks.gather(bool(slot and slot.resumes))):  # the last attempt began here too
-                    self.reached_step = chosen.step
-                self._report_rollback(best.step)
+                self._report_lost_steps(candidates, chosen, slot)
                 self._warn(f"Resuming from {where}")
                 self._report_finished(chosen.step)
-                return Resumed(*outcome, slot, damaged, chosen.snapshot == self._restored)
+                return Resumed(*outcome, slot, damaged, chosen.snapshot == self._recovered_in_memory)
             self._warn(f"Skipping {where}, which is damaged: {next(filter(None, problems))}")
             if snapshot is None:
                 damaged.append(chosen.step)
@@ -190,8 +188,21 @@ class Resumption:
         except OSError as error:  # I/O errors may be transient, so do not fall back to an older checkpoint
             raise CheckpointError(f"cannot read {self._directory.dir_of(step)}: {error}") from error
 
-    def _candidates(self) -> list[Candidate]:
-        """Return the snapshots that all ranks have, and the checkpoints that rank 0 sees."""
+    def _collect_candidates(self) -> list[Candidate]:
+        """Return the snapshots that all ranks have, after a recovery if needed, and rank 0's checkpoints."""
+        in_memory = self._snapshots_on_all_ranks()
+        if not in_memory and not self._has_tried_recovery:
+            self._recover(may_use_memory=True)
+            in_memory = self._snapshots_on_all_ranks()
+        steps = self._ranks.run_on_all_ranks(self._checkpoint_steps)
+        # After repeated failures, the launcher writes the newest snapshot to disk before it backs off. If
+        # that snapshot causes the failures, so does its checkpoint. Prefer a trusted snapshot to both.
+        suspect = {candidate.step for candidate in in_memory if not candidate.is_trusted}
+        if not any(candidate.is_trusted for candidate in in_memory):
+            suspect.clear()
+        return in_memory + [Candidate(step not in suspect, step, "") for step in self._ranks.gather(steps)[0]]
+
+    def _snapshots_on_all_ranks(self) -> list[Candidate]:
         rank = self._ranks.rank
         size = self._ranks.size
         own = [
@@ -202,39 +213,53 @@ class Resumption:
         offers = [[Candidate(*fields) for fields in of_rank] for of_rank in self._ranks.gather(own)]
         names = set.intersection(*({offer.snapshot for offer in of_rank} for of_rank in offers))
         # The minimum makes a snapshot untrusted if any rank distrusts it.
-        in_memory = [
+        return [
             min(offer for of_rank in offers for offer in of_rank if offer.snapshot == name) for name in names
         ]
-        if not in_memory and not self._has_consolidated:
-            self._consolidate(may_restore=True)
-            return self._candidates()
-        steps = self._ranks.run_on_all_ranks(self._checkpoint_steps)
-        # The launcher saves a snapshot before a pause. That copy is no better if memory has an alternative.
-        suspect = {candidate.step for candidate in in_memory if not candidate.is_trusted}
-        if not any(candidate.is_trusted for candidate in in_memory):
-            suspect.clear()
-        return in_memory + [Candidate(step not in suspect, step, "") for step in self._ranks.gather(steps)[0]]
 
     def _reject(self, name: str) -> None:
-        if name == self._restored:  # with another layout, ranks need the parts of other nodes
-            self._consolidate(may_restore=False)
+        if name == self._recovered_in_memory:
+            # It need not be damaged. If the script now shards the model differently, a rank needs parts that
+            # are on other nodes, and can read those only from disk.
+            self._recover(may_use_memory=False)
         else:
             del self._snapshots[name]
 
-    def _consolidate(self, *, may_restore: bool) -> None:
+    def _recover(self, *, may_use_memory: bool) -> None:
         """Bring a snapshot to the ranks that lack it, or else write it to disk, where all can read it."""
         # Only the first rank of each node has a list of mirrors, and acts for its node.
         snapshots = [] if self._mirrors is None else list(self._snapshots.values())
-        consolidation = Consolidation(self._directory, self._ranks, snapshots, self._mirrors or [])
-        step = consolidation.run(self._memory if may_restore else None, awaits_any_node=self._is_only_replica)
+        recovery = SnapshotRecovery(self._directory, self._ranks, snapshots, self._mirrors or [])
+        step = recovery.run(self._memory if may_use_memory else None, awaits_any_node=self._is_only_replica)
         self.reached_step = max(self.reached_step, step)
-        self._restored = consolidation.restored
+        self._recovered_in_memory = recovery.restored
         self._snapshots = {
             snapshot.name: snapshot
             for snapshot in snapshots_in(self._memory.slots)
-            if snapshot.name == self._restored
+            if snapshot.name == self._recovered_in_memory
         }
-        self._has_consolidated = True
+        self._has_tried_recovery = True
+
+    # --- reporting ----------------------------------------------------------------------------------
+
+    def _find_reached_step(self) -> int:
+        _, step, session = max(self._ranks.gather(self._trace))
+        return int(max(self._ranks.gather(max(step, self._staged_step(session)))))
+
+    def _report_lost_steps(self, candidates: list[Candidate], chosen: Candidate, slot: Slot | None) -> None:
+        """Warn if the job had saved a later step than it can resume from. Collective."""
+        best = max(candidates)
+        # Only an untrusted candidate can be newer than the best one.
+        if (newest := max(candidate.step for candidate in candidates)) > best.step:
+            self._warn(
+                f"Skipping the snapshot of step {newest}: the last {RESUMES_MAX} restarts from it "
+                "failed before they completed a step"
+            )
+        # If the last attempt began here too and completed no step, it has already reported the loss.
+        if any(self._ranks.gather(bool(slot and slot.resumes))):
+            self.reached_step = chosen.step
+        # ``chosen`` may be one step older for the sake of the resume check, which is no reason to warn.
+        self._report_rollback(best.step)
 
     def _report_rollback(self, step: int) -> None:
         if self._is_only_replica and self._ranks.rank == 0:  # otherwise, a peer may still heal this replica
@@ -275,7 +300,11 @@ def report_rollback(reached_step: int, step: int) -> None:
 
 
 def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup, is_shared: bool) -> None:
-    """Warn if the ranks saved separate optimizer states that may differ, and cannot each get their own."""
+    """Warn if the ranks saved separate optimizer states that may differ, and cannot each get their own.
+
+    That happens when 4 ranks resume a local SGD job of 2. ``is_shared`` is whether the model's parallelism
+    should keep the state equal on all ranks.
+    """
     holders, part_of = reader.parts
     saved_ranks = reader.part.ranks
     if ranks.rank or (saved_ranks == ranks.size and len(holders) == saved_ranks):
@@ -283,9 +312,12 @@ def report_borrowed_optimizer_state(reader: Reader, ranks: RankGroup, is_shared:
     # A tensor's ``group`` is the lowest rank that holds it. In the last rank's part, 0 therefore means that
     # the tensor is shared with rank 0.
     nodes = _optimizer_tensors(part_of(holders[-1]))
-    if is_shared and not any(node.group and node.shape for node in nodes):  # the ranks had not diverged
+    has_own_tensors = any(node.group for node in nodes)
+    has_own_non_scalars = any(node.group and node.shape for node in nodes)
+    if is_shared and not has_own_non_scalars:  # the ranks had not diverged
         return
-    if holders[-1] and nodes and not any(node.group for node in nodes):  # a comparison had found it equal
+    is_all_shared_with_rank_0 = holders[-1] != 0 and bool(nodes) and not has_own_tensors
+    if is_all_shared_with_rank_0:  # the snapshot had found the ranks' states equal, and stored one
         return
     if len(holders) < saved_ranks or len({_own_optimizer_state(part_of(holder)) for holder in holders}) > 1:
         _log.warning(

@@ -1,7 +1,8 @@
 """Asynchronous checkpointing for one rank, used by the Manager and ``Checkpointer``.
 
 A *snapshot* is a copy of the training state in host memory. Snapshots survive a restart if the process was
-launched by ``procguard-run`` (the torchrun replacement). A *checkpoint* is a copy on disk.
+launched by ``procguard-run`` (the torchrun replacement). A *checkpoint* is a copy on disk. A *mirror* is a
+copy of a snapshot in another node's memory, from which the job resumes if this node is lost.
 
 All ranks of a replica make the same calls. A typical step is::
 
@@ -102,7 +103,7 @@ class Snapshotter:
         files: the open files of the checkpoint that was loaded.
         reached_step: the highest step that the previous attempt has left a trace of, to report lost steps.
         launcher: the connection to ``procguard-run``, if there is one.
-        just_saved: what the last ``step_ended`` has saved, if anything.
+        just_saved: what the last ``step_ended`` has captured, if anything, even if this rank kept no copy.
         may_save: called with the step before it is saved. If it returns False, the snapshot is skipped.
     """
 
@@ -187,7 +188,8 @@ class Snapshotter:
         Args:
             read: reads everything except the model, optimizer and RNG state.
             load: applies the state, including the model and the optimizer.
-            reads_again: whether ``read_state`` may follow. Then close ``files`` before the first step.
+            reads_again: whether ``read_state`` may follow, as when a front end undoes the hooks of a repeated
+                epoch. Then close ``files`` before the first step.
 
         Raises:
             UsageError: the directory belongs to another model or job. It was not changed.
@@ -200,7 +202,7 @@ class Snapshotter:
             self.close()
             raise
 
-    def _resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
+    def _resume(self, read_all: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
         ranks = self._ranks
         memory = self._memory
         loader = self._loader
@@ -213,7 +215,7 @@ class Snapshotter:
             resumption = Resumption(
                 self.directory, ranks, memory, mirrors, is_only_replica=loader.is_only_replica
             )
-            resumed = resumption.run(read, self.files)
+            resumed = resumption.run(read_all, self.files)
         self.reached_step = resumption.reached_step
         if resumed is not None:
             if resumed.slot is not None:
@@ -245,6 +247,7 @@ class Snapshotter:
         return self._loader.read(read, reader)
 
     def _read_and_track(self, read: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
+        """Like ``read_state``, but record the filled tensors, so that a second read skips unchanged ones."""
         reader.filled = self.files.enter_context(closing(FilledTensors()))
         state = self.read_state(read, reader)
         reader.filled.stop_recording()
@@ -274,7 +277,7 @@ class Snapshotter:
         self._voter.vote_committed(step, is_writer=is_writer, wants_stop=wants_stop)
 
     def withhold(self, *, wants_stop: bool) -> None:
-        """Replace ``vote`` for a committed step whose state must not be resumed, and drop all snapshots."""
+        """Drop all snapshots, and vote to save none. For a replica whose weights differ from its peers'."""
         self.discard()
         self._voter.vote_withheld(wants_stop=wants_stop)
 
@@ -296,9 +299,10 @@ class Snapshotter:
         if agreed.is_withheld or (protection is not None and protection.skips_step()):
             return agreed.wants_stop
         decision = self._voter.decide(agreed)
-        serial = self._voter.serial
+        serial = self._voter.serial  # numbers the votes, and names the snapshots
         buffer = self._pool.apply(agreed, decision)
-        # Any node's newest snapshot is enough to resume, so an outdated mirror would only lose more steps.
+        # If each node has the whole state, as with DDP, resuming from an outdated mirror would only lose more
+        # steps. But a running write may still be reading that snapshot's buffer.
         if self._state.is_on_every_node and not agreed.is_writing:
             self._pool.abandon_stale_mirror()
         if protection is not None and agreed.lacks_memory and not self._pool.schedule.buffers:
@@ -331,7 +335,7 @@ class Snapshotter:
                 self.request_checkpoint()
         elif buffer is None:
             live = read_without_snapshot(state)
-            self._writes.begin(step, lambda: live, is_live=True)
+            self._writes.begin(step, lambda: live, is_live=True)  # blocks, so that the tensors stay unchanged
         elif (snapshot := self._copier.begin(state, buffer, mirror=decision.mirror)) is None:
             self._voter.record_lack_of_memory()
         elif decision.write_checkpoint:
@@ -362,7 +366,10 @@ class Snapshotter:
             self._writes.write_now(newest.step, newest.read)
 
     def drop_newest(self) -> bool:
-        """Drop this rank's part of the newest snapshot if it has an older one. Returns whether it did."""
+        """Drop this rank's part of the newest snapshot if it has an older one. Returns whether it did.
+
+        ``NanWatch`` calls this if the optimizer state that it has resumed with holds a NaN.
+        """
         pool = self._pool
         steps = [held.metadata.part.step for buffer in pool.buffers if (held := buffer.slot.read_sealed())]
         if pool.newest is None or min(steps, default=pool.newest.step) >= pool.newest.step:
@@ -392,7 +399,7 @@ class Snapshotter:
         self._pool.clear_all()
 
     def retract_checkpoint(self) -> None:
-        """Set aside this rank's last checkpoint, which would take precedence over the peers' snapshots."""
+        """Set aside a diverged replica's last checkpoint, which a resume would prefer to peers' snapshots."""
         if self.outlives_process:
             self._writes.retract(self._replica)
 

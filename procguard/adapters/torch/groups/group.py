@@ -72,7 +72,7 @@ class TorchWork(GroupWork[TorchQuorum]):
         wait_briefly = self._wait_briefly
         self._wait_briefly = None
         if wait_briefly is not None and timeout != timedelta(0) and not self._future.done():
-            wait_briefly()
+            wait_briefly()  # avoids a thread handoff if the collective ends within a few milliseconds
         return super().wait(timeout)
 
     def synchronize(self) -> bool:
@@ -93,7 +93,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     detects mismatched collectives. For each all-reduce, a rank sends its neighbor an *announcement*: the
     step, the reduce op, and a checksum of the tensors' dtypes and sizes.
 
-    On CPUs, the ring carries a step's 32-bit and 64-bit tensors itself, in place of the announcement. That
+    On CPUs, the ring carries a step's 32-bit and 64-bit tensors itself, instead of the announcement. That
     spares a round trip and the handoffs to Gloo's threads, and an abort stops it.
     """
 
@@ -186,6 +186,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         # ``InPlace`` is an all-reduce on the ring itself, here without a checksum of the shapes (0).
         # ``TrainingManager`` passes ``totals`` to have them summed without another collective.
         barrier = InPlace(step, "sum", 0, [np.empty(0) if totals is None else totals])
+        # ``may_block`` is how long this call may wait for the peers, if a wait would follow anyway.
         return self._ring.announce(barrier, None, None, may_block)
 
     def compare_checksums(self, checksum: int, step: int, timeout: timedelta) -> bool:
@@ -206,8 +207,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         # Register the task before it is launched, so that an abort fails it too.
         quorum.register(task)
         if quorum.may_use_ring and flats and RING_DTYPES.issuperset([flat.dtype for flat in flats]):
-            in_place = InPlace(step, op, digest, [flat.numpy() for flat in flats])
-            self._announce(quorum, in_place, partial(quorum.finish, task))
+            on_ring = InPlace(step, op, digest, [flat.numpy() for flat in flats])
+            self._announce(quorum, on_ring, partial(quorum.finish, task))
         else:
             self._announce(quorum, announcement, partial(quorum.launch, task))
         return WaitHandles()
@@ -244,7 +245,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         # The ring's timeout is the longest, so that the user sees one of the other timeout errors.
         limit = 2 * max(timeout, timedelta(seconds=quorum.timeout_s))
         # If any rank has given Gloo its own interface or transport, the tensors must take that route.
-        quorum.may_use_ring = not await_ranks(self._ring, config, limit, has_own_route(self._host))
+        any_has_own_route = await_ranks(self._ring, config, limit, has_own_route(self._host))
+        quorum.may_use_ring = not any_has_own_route
         store.set_timeout(timeout)
         connected = threading.Event()
 

@@ -1,14 +1,18 @@
 """The private iterators of ``DataLoader``. Subclassing them keeps a loader and its sampler as they are.
 
-``state.data.tracker.LoaderTracker`` documents the methods of ``tracker``.
+Each subclass reports to a ``state.data.tracker.LoaderTracker``. A *pass* (one iteration over the loader)
+begins with ``before_iterator``, or ``before_reuse`` for persistent workers, and then ``begin_pass``. For each
+batch, ``draw`` takes the indices from the sampler, and ``record`` counts the loaded batch.
 
-Each subclass reports to the tracker when it begins a *pass* (one iteration over the loader), takes indices
-from the sampler, or yields a batch. In a *replay*, which repeats a saved pass after a restart, it yields a
-*placeholder* for each trained batch instead of loading it. A *stream* is an ``IterableDataset``, and a
-*fetcher* is the object with which PyTorch turns indices into a batch.
+After a restart, a *replay* returns a pass to its saved position, such as batch 40:
 
-A stream has no indices to skip, so a replay has it *seek* to the saved batch. ``tracker.head`` then holds any
-first batches that must be delivered again.
+1. ``skip`` draws the first 40 batches' indices, and loads nothing.
+2. ``take_placeholder`` is true for 40 requests. They get a dummy, which advances any wrappers of the loader.
+3. The next request loads a real batch.
+
+A *stream* (an ``IterableDataset``) has no indices to skip. It has ``must_seek`` set, and ``seek`` moves it to
+batch 40. ``tracker.head`` then holds any first batches that must be delivered again. A *fetcher* is the
+object with which PyTorch turns indices into a batch.
 """
 
 from __future__ import annotations
@@ -119,7 +123,10 @@ def iterator_class(loader: DataLoader[Any], tracker: Any) -> Any:
 
 
 def reopen(iterator: Any, loader: DataLoader[Any]) -> None:
-    """Make a tracked iterator begin a new pass. The generator that holds it cannot be given another one."""
+    """Make a tracked iterator begin a new pass, in place.
+
+    A script's generator that is suspended in ``yield from loader`` cannot be given another iterator.
+    """
     tracker = iterator._tracker
     if isinstance(iterator, _WorkerIterator):
         iterator._shutdown_workers()
@@ -139,7 +146,11 @@ def catch_up(iterator: Any) -> None:
 
 
 class _SpentIterator(dataloader._BaseDataLoaderIter):
-    """Replays a pass that was over long before the resume, by repeating one batch."""
+    """Replays a pass that was over long before the resume, by repeating one batch.
+
+    With ``while True: yield from loader``, one epoch has many passes. The replay must take that generator
+    through all of them, but of an old pass, only the number of batches matters (``tracker.spent``).
+    """
 
     def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
         self._tracker = tracker
@@ -257,8 +268,8 @@ class _WorkerIterator(SeededIterator):
             self._tracker.before_reuse()
         self._tracker.begin_pass(self)
         if not first_iter:
-            # A task ends with its result if that has arrived. PyTorch's ``_reset`` drains the other results
-            # through ``_get_data``, before it requests the first new index.
+            # A task is ``(worker,)``, or ``(worker, result)`` once that has arrived. PyTorch's ``_reset``
+            # drains the other results through ``_get_data``, before it requests the first new index.
             for task in self._task_info.values():
                 self.discard(task[-1])
         self.is_discarding = not first_iter
@@ -304,10 +315,10 @@ class _WorkerIterator(SeededIterator):
         if self._tracker.head:
             return self._tracker.head.pop(0)
         try:
-            batch, sent = super().__next__()
+            batch, worker_state = super().__next__()
         except StopIteration:
             self._tracker.set_idle(True)
             raise
-        self._tracker.record(batch, sent, sent.bookmark)
-        self._tracker.set_idle(not self._task_info)
+        self._tracker.record(batch, worker_state, worker_state.bookmark)
+        self._tracker.set_idle(not self._task_info)  # whether no worker has a batch outstanding
         return batch

@@ -3,8 +3,8 @@
 PyTorch converts all state to the dtype and device of its parameter. bitsandbytes first copies all of it, and
 moves paged state to the device, where it is no longer paged.
 
-``load_optimizer_state`` calls ``move_to_paged_memory`` and ``AdoptedTensors.add``, and then loads inside that
-mode. ``is_placed`` means that each saved tensor is already on the kind of device that it had in training.
+``load_optimizer_state`` calls ``move_to_paged_memory``, adds the saved tensors to an ``AdoptedTensors``, and
+calls ``load_state_dict`` inside ``with`` that object. The optimizer then keeps those tensors as they are.
 """
 
 from __future__ import annotations
@@ -33,19 +33,27 @@ class AdoptedTensors(TorchFunctionMode):
         self._unmoved: dict[int, torch.device] = {}
 
     def add(self, optimizer: Any, parameter: torch.Tensor, saved: Any, *, is_placed: bool) -> None:
-        """Add a parameter's saved state, unless an unknown ``load_state_dict`` may rely on its copies."""
+        """Add a parameter's saved state. What is skipped depends on the optimizer's ``load_state_dict``:
+
+        - That of bitsandbytes: the copy, and for paged state also the move.
+        - PyTorch's: the ``to`` call for a tensor on the right device, which would still cast its dtype.
+        - Any other: nothing, because it may rely on its copies.
+
+        ``is_placed`` means that each tensor is already on the kind of device from which it was saved.
+        """
         kind = type(optimizer)
         for tensor in internals.tree_leaves(saved):
             if not isinstance(tensor, torch.Tensor):
                 continue
-            if _is_bitsandbytes(optimizer) and tensor.ndim:
+            is_scalar = tensor.ndim == 0  # such as the step counter
+            if _is_bitsandbytes(optimizer) and not is_scalar:
                 self._uncopied.add(id(tensor))
                 if getattr(tensor, "is_paged", False):
                     self._unmoved[id(tensor)] = parameter.device
             elif kind.load_state_dict is Optimizer.load_state_dict:
                 # Another ``state_dict`` may have returned host copies of tensors on the device.
-                was_there = is_placed and kind.state_dict is Optimizer.state_dict
-                if was_there or (tensor.ndim and tensor.device == parameter.device):
+                is_on_training_device = is_placed and kind.state_dict is Optimizer.state_dict
+                if is_on_training_device or (not is_scalar and tensor.device == parameter.device):
                     self._unmoved[id(tensor)] = parameter.device
 
     def __torch_function__(
@@ -68,8 +76,9 @@ def move_to_paged_memory(optimizer: Any, saved: dict[torch.Tensor, Any]) -> None
         for index, parameter in enumerate(group["params"]):
             if not saved.get(parameter):
                 continue
+            # bitsandbytes never frees a paged buffer, so allocate only if the parameter has none.
             live = optimizer.state.get(parameter)
-            if not live:  # bitsandbytes never frees a paged buffer, so an existing one is reused
+            if not live:
                 optimizer.init_state(group, parameter, group_index, index)
                 live = optimizer.state.pop(parameter)
             _fill_paged_buffers(live, saved[parameter])

@@ -3,8 +3,12 @@
 A *part* is one rank's share of a snapshot, and consists of *chunks* (tensors or shards). A *mirror* is the
 copy of a node's parts that another node holds.
 
-A mirror omits replicated chunks, so those come from the parts of other ranks. ``Part.sources`` lists the
-ranks that would have written them to disk. If the lost node would have, the mirror's holder has a copy.
+Suppose that node A has ranks 0 and 1, and that node B, with ranks 2 and 3, was replaced. The new ranks 2 and
+3 are *absent* from the snapshot. Rank 0 acts for node A, so it *holds* all four parts: 2 and 3 as mirrors.
+
+Rank 2 first fetches part 2. A mirror omits replicated chunks, such as DDP's weights, so rank 2 then fetches
+those from other parts. It tries the parts that would have written them to disk (``Part.sources``). Those may
+be mirrors too, so it also tries the own parts of the mirror's node, here 0 and 1.
 
 Each part is transferred in four messages:
 
@@ -49,21 +53,24 @@ def transfer_mirrors(
     """
     receiver = _Receiver(ranks, memory)
 
-    def transfer(rank: int, part: int) -> None:
-        if ranks.rank == rank:
+    def transfer(*, part: int, to_rank: int) -> None:
+        if ranks.rank == to_rank:
             receiver.fetch(holders[part])
         elif ranks.rank == holders[part]:
-            _send_part(ranks, rank, held[part])
+            _send_part(ranks, to_rank, held[part])
 
     # All ranks follow one order, so the blocking transfers cannot deadlock.
     for rank in sorted(absent):
-        transfer(rank, rank)
+        transfer(part=rank, to_rank=rank)
     # Each absent rank now has its mirror. Next, it fetches the replicated chunks that the mirror omits.
-    for rank, sources in enumerate(ranks.gather(receiver.sources)):
-        if sources is not None:
-            near_mirror = [part for part in holders if holders[part] == holders[rank] and part not in absent]
-            for source in dict.fromkeys([*sources, *sorted(near_mirror)]):
-                transfer(rank, source)
+    for rank, source_parts in enumerate(ranks.gather(receiver.sources)):
+        if source_parts is not None:
+            mirror_holder = holders[rank]
+            its_own_parts = [
+                part for part in holders if holders[part] == mirror_holder and part not in absent
+            ]
+            for part in dict.fromkeys([*source_parts, *sorted(its_own_parts)]):
+                transfer(part=part, to_rank=rank)
     return all(ranks.gather(ranks.rank not in absent or receiver.seal()))
 
 

@@ -3,7 +3,8 @@
 This is needed when some rank does not find its snapshot on its own node, because nodes were lost or ranks
 were reassigned. The parts of a missing node come from its mirror, or from that node itself as it leaves.
 If a new node has replaced each lost one, it receives the mirror. Otherwise, the nodes write a checkpoint.
-A node that has the whole model can also write one alone, but the other ranks' own state is then lost.
+A node that has the whole model can also write one alone, but the other ranks' own state is then lost. They
+are *reseeded*: they get a new RNG state, so the resume is not exact.
 
 A *part* is one rank's share of a snapshot, and a *mirror* is the copy of a node's parts on another node. A
 departing node announces with a *marker* file that it is *staging* (writing) its parts. A snapshot is
@@ -16,7 +17,7 @@ took a snapshot. ``gather(None)`` serves as a barrier.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -78,7 +79,8 @@ class SnapshotRecovery:
             awaits_any_node: if no node has a snapshot, wait for any departed node that is writing its own.
 
         Returns:
-            The step that a departed node has announced, if ``awaits_any_node`` took effect. Otherwise 0.
+            For the report of lost steps, the step of a departed node that was awaited, or else 0. Success
+            shows in ``restored``, or as a new checkpoint.
         """
         gathered = self._ranks.gather([self._describe(snapshot) for snapshot in self._own.values()])
         by_name: dict[str, list[_Holding]] = {}
@@ -116,16 +118,16 @@ class SnapshotRecovery:
         step = holdings[0].step
         size = holdings[0].size
         nodes = memory.nodes
+        # Both map a part to the rank that can send it. ``holders`` adds the mirrored parts.
         survivors = {rank: holding.writer for holding in holdings for rank in holding.own}
         holders = {rank: holding.writer for holding in holdings for rank in holding.mirrored} | survivors
         # ``nodes`` has one entry per rank, so this requires every part, and an unchanged number of ranks.
         if not size == len(holders) == len(nodes) or _is_suspect(holdings):
             return False
-        writer_on = {nodes[holding.writer]: holding.writer for holding in holdings}
-        # Surviving ranks must be on their old nodes, and lost ranks on nodes that hold no part of the
-        # snapshot.
-        has_moved = any(survivors.get(rank) != writer_on.get(node) for rank, node in enumerate(nodes))
-        if has_moved or self._on_rank_0(partial(self._directory.has_step_or_later, step + 1)):
+        if not _are_ranks_in_place(holdings, survivors, nodes):
+            return False
+        has_newer_checkpoint = self._on_rank_0(partial(self._directory.has_step_or_later, step + 1))
+        if has_newer_checkpoint:
             return False
         found = filter(None, (self._mirrors.get(name), self._own.get(name)))
         held = {rank: slot for snapshot in found for rank, slot in snapshot.by_rank.items()}
@@ -139,28 +141,26 @@ class SnapshotRecovery:
         directory = self._directory
         name = holdings[0].name
         step = holdings[0].step
-        size = holdings[0].size
         is_published = partial(self._on_rank_0, lambda: directory.has_step_or_later(step))
         if is_published():
             return True
-        # An ``absent`` rank's node is gone. The rank is also ``missing`` if no mirror has its part.
-        absent = set(range(size)).difference(*(holding.own for holding in holdings))
         missing = _missing(holdings)
         own = self._own.get(name)
-        mirror = self._mirrors.get(name)
-        whole = next((holding.writer for holding in holdings if holding.is_whole and may_reseed), None)
-        # Wait for a departing node only if no rank (``whole``) can write the checkpoint alone.
-        if missing and not self._on_rank_0(partial(self._will_arrive, name, step, missing, whole is None)):
-            if whole is None:
-                return False
-            if own is not None and whole == self._ranks.rank:
+        solo_writer = next((holding.writer for holding in holdings if holding.is_whole and may_reseed), None)
+        may_wait = solo_writer is None  # for a departing node that is still staging its parts
+        will_have_all_parts = not missing or self._on_rank_0(
+            partial(self._will_arrive, name, step, missing, may_wait=may_wait)
+        )
+        if will_have_all_parts:
+            if own is not None:
+                self._stage_parts(own, holdings)
+        elif solo_writer is not None:
+            if own is not None and solo_writer == self._ranks.rank:
                 self._attempt(partial(own.write_alone, directory))
-        elif own is not None:
-            self._attempt(partial(own.write, directory))
-            if mirror is not None and absent.issuperset(mirror.by_rank):
-                self._attempt(partial(own.write_mirror, mirror, directory))
+        else:
+            return False
         self._ranks.gather(None)
-        if missing and whole is None:
+        if missing and may_wait:
             self._on_rank_0(partial(self._await_ranks, name, step, missing))
         # Concurrent writers may each have missed the other's last part.
         if own is not None and holdings[0].writer == self._ranks.rank:
@@ -168,7 +168,15 @@ class SnapshotRecovery:
         self._ranks.gather(None)
         return bool(is_published())
 
-    def _will_arrive(self, name: str, step: int, missing: set[int], may_wait: bool) -> bool:
+    def _stage_parts(self, own: Snapshot, holdings: list[_Holding]) -> None:
+        """Write this node's parts, and also its mirror if the mirrored node is gone."""
+        lost_ranks = set(range(holdings[0].size)).difference(*(holding.own for holding in holdings))
+        mirror = self._mirrors.get(own.name)
+        self._attempt(partial(own.write, self._directory))
+        if mirror is not None and lost_ranks.issuperset(mirror.by_rank):
+            self._attempt(partial(own.write_mirror, mirror, self._directory))
+
+    def _will_arrive(self, name: str, step: int, missing: set[int], *, may_wait: bool) -> bool:
         """Return whether the ``missing`` parts are staged or, with ``may_wait``, announced."""
         # Read the markers first, because a node removes its marker after it has staged its parts.
         markers = handover.markers(self._directory).values() if may_wait else ()
@@ -214,6 +222,15 @@ class SnapshotRecovery:
         except OSError as error:
             _log.warning("Could not write a snapshot to %s: %s", self._directory.path, error)
             return 0
+
+
+def _are_ranks_in_place(holdings: list[_Holding], survivors: dict[int, int], nodes: Sequence[str]) -> bool:
+    """Return whether each surviving rank is on its old node, and each lost rank on a node without parts."""
+    writer_on = {nodes[holding.writer]: holding.writer for holding in holdings}
+    return all(
+        survivors[rank] == writer_on.get(node) if rank in survivors else node not in writer_on
+        for rank, node in enumerate(nodes)
+    )
 
 
 def _is_suspect(holdings: list[_Holding]) -> bool:

@@ -3,6 +3,9 @@
 Frozen parameters that the buffer already holds are skipped. Large GPU tensors that change only in an
 optimizer step are copied by a thread, and all others immediately. The thread then checks its copies against
 digests from the start of the snapshot, and *seals* the buffer, which marks it as complete.
+
+Each snapshot is timed, because the schedule takes snapshots only as often as its overhead allows. ``begin``,
+the thread and ``wait`` add their times in that order, never concurrently.
 """
 
 from __future__ import annotations
@@ -45,9 +48,9 @@ class Copier:
         self._thread = JobThread("procguard-snapshot")
         self._stable = StableTensors()
         self._in_flight: SnapshotHandle | None = None
-        self._cost_s: float | None = None
+        self._delay_s: float | None = None
         """How long the last snapshot delayed training. None if its buffer was used for the first time."""
-        self._copy_s = 0.0
+        self._duration_s = 0.0
         """How long the last snapshot took, including the wait for other ranks and its background copy."""
 
     @internals.without_garbage_collection()
@@ -63,7 +66,7 @@ class Copier:
         began = time.perf_counter()
         capture = state.capture
         part = state.metadata.part
-        self._pool.clear(buffer)
+        self._pool.clear(buffer)  # this unseals it, and its bytes stay
         is_new = not buffer.views
         # ``chunks`` (the places of the tensors) stays the same object while the layout is unchanged.
         if buffer.chunks is not part.chunks and not _allocate(buffer, state):
@@ -71,21 +74,24 @@ class Copier:
         # A frozen parameter keeps its *content ID* while it is unchanged. ``holds`` has the IDs in this
         # buffer.
         buffer.holds = dict(buffer.holds.items() & part.content_ids.items())
-        pending = [key for key in buffer.views if key not in buffer.holds]
-        later = self._stable.select([key for key in pending if key not in part.content_ids], capture)
+        outdated = [key for key in buffer.views if key not in buffer.holds]
+        stable = self._stable.select([key for key in outdated if key not in part.content_ids], capture)
         # The background copy overlaps with the next forward pass, so it fails for tensors that the forward
         # pass modifies. When a buffer is first used, those may not be known yet.
-        expected = {} if blocking or is_new else state.digests.of(later)
-        buffer.copy_of([key for key in pending if key not in expected], capture.data).run()
+        background_digests = {} if blocking or is_new else state.digests.of(stable)
+        copy_in_background = list(background_digests)
+        copy_now = [key for key in outdated if key not in background_digests]
+        buffer.copy_of(copy_now, capture.data).run()
         buffer.holds = dict(part.content_ids)
         # A detached tensor keeps its memory if the script assigns to ``.data`` or moves the model meanwhile.
-        copy = buffer.copy_of(list(expected), {key: capture.data[key].detach() for key in expected})
-        self._cost_s = None if is_new else state.cost_s + time.perf_counter() - began
-        self._copy_s = state.waited_s
+        sources = {key: capture.data[key].detach() for key in copy_in_background}
+        copy = buffer.copy_of(copy_in_background, sources)
+        self._delay_s = None if is_new else state.cost_s + time.perf_counter() - began
+        self._duration_s = state.waited_s
         mirroring = self._pool.mirroring if mirror else None
         if mirroring is not None:
             mirroring.begin(part.snapshot, part.step)
-        seal = partial(self._seal, copy, expected, buffer, state.metadata, state.end, mirroring)
+        seal = partial(self._seal, copy, background_digests, buffer, state.metadata, state.end, mirroring)
         self._in_flight = SnapshotHandle(part.step, buffer, self._thread.submit(seal), time.time())
         return self._in_flight
 
@@ -98,9 +104,9 @@ class Copier:
                 self._pool.newest = snapshot
             else:
                 self._on_failure()
-            if self._cost_s is not None:
+            if self._delay_s is not None:
                 waited_s = time.perf_counter() - began
-                self._pool.schedule.record_snapshot_cost(self._cost_s + waited_s, self._copy_s)
+                self._pool.schedule.record_snapshot_cost(self._delay_s + waited_s, self._duration_s)
         self._stable.stop_watching()
 
     def close(self) -> None:
@@ -109,7 +115,7 @@ class Copier:
     def _seal(
         self,
         copy: Copy,
-        expected: dict[str, bytes],
+        background_digests: dict[str, bytes],
         buffer: Buffer,
         index: Index,
         end: int,
@@ -120,21 +126,22 @@ class Copier:
         began = time.perf_counter()
         copy.run()
         began_cpu = time.thread_time()
-        self._stable.verify(buffer.views, expected)
+        self._stable.verify(buffer.views, background_digests)
         try:
             slot.seal(index, end)
         except (OSError, MemoryError) as error:
             _log.warning("Discarding the snapshot of step %d: %s", index.part.step, error)
             raise CheckpointError(str(error)) from None
-        self._copy_s += (self._cost_s or 0.0) + time.perf_counter() - began
-        if self._cost_s is not None and not expected:  # on the CPU, this thread competes with training
-            self._cost_s += time.thread_time() - began_cpu
+        self._duration_s += (self._delay_s or 0.0) + time.perf_counter() - began
+        if self._delay_s is not None and not background_digests:
+            # Nothing was copied in the background, as in training on a CPU, which this thread competes with.
+            self._delay_s += time.thread_time() - began_cpu
         if mirroring is not None:
             mirroring.send(slot, index.part.snapshot)
 
 
 def _allocate(buffer: Buffer, state: CapturedState) -> bool:
-    """Make ``buffer`` fit ``state``. If there is too little memory, free the buffer and return False."""
+    """Make ``buffer`` hold ``state.end`` bytes. If memory is short, free the buffer and return False."""
     part = state.metadata.part
     pin_memory = any(tensor.is_cuda for tensor in state.capture.data.values())
     try:

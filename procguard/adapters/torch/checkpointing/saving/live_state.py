@@ -67,6 +67,7 @@ class CapturedState(NamedTuple):
     end: int
     """The offset in a snapshot buffer at which the tensors end."""
     digests: Digests
+    """Hashes single tensors on demand, so that ``Copier`` can verify its background copies."""
     cost_s: float
     """How long it took to find and compare the tensors, without ``waited_s``."""
     waited_s: float
@@ -183,7 +184,7 @@ class LiveState:
 
     @internals.without_garbage_collection()
     def _capture(self, step: int, serial: int, gather: Gather) -> CapturedState:
-        replication = self._replication
+        # Read this rank's state. ``cost_s`` leaves out the waits that training would have had anyway.
         parameters = self._model.parameters.values() or self._model.model.parameters()  # cached by a read
         # The script may still be writing to the state on another CUDA stream.
         cost_s = self._side_streams.wait(parameters)
@@ -196,33 +197,51 @@ class LiveState:
             # Digests have to wait for the kernels that the step has queued. That time is spent on training.
             finish_writes(list(capture.data.values()))
             began = time.perf_counter()
-            digests = Digests(capture)
-            unverified = None
-            # The comparison covers all frozen parameters. Without it, only this rank's chunks matter.
-            content_ids = self._content_ids(capture, capture.shards) if replication else {}
-            own = _Outcome(
-                replication.digests_by_group(capture, content_ids) if replication else {},
-                self._model.describe_restructuring() if self._shares_errors else "",
-            )
+            own, content_ids = self._own_outcome(capture)
         except Exception as error:  # the script's ``state_dict`` methods can raise anything
             if self._shares_errors:
                 # The other ranks wait in this exchange, which raises ``CaptureFailed`` on all of them.
                 self._exchange(_Outcome({}, error=error_text(error)), gather, error)
             raise
+
+        # Compare it with the other ranks'.
         arrived = time.perf_counter()
         outcomes = self._exchange(own, gather)
         waited_s = time.perf_counter() - arrived
-        if replication is not None:
+        digests = Digests(capture)
+        unverified = None  # a digest that the next resume compares, if the ranks cannot do so now
+        if self._replication is not None:
             found = None if outcomes is None else [outcome.digests for outcome in outcomes]
-            # ``unverified`` is a digest that the next resume compares, if the ranks cannot do so now.
-            has_changed, unverified = replication.compare(capture, content_ids, found)
-            if has_changed:
+            have_holders_changed, unverified = self._replication.compare(capture, content_ids, found)
+            if have_holders_changed:
                 self._capturer = self._new_capturer()
                 capture = self._capturer.capture(state)
+
+        # Lay out this rank's share.
         index, end = self._index_of(capture, step, serial, unverified, content_ids)
+        self._update_is_on_every_node(capture)
         obstacle = next((outcome.obstacle for outcome in outcomes or [own] if outcome.obstacle), "")
         cost_s += time.perf_counter() - began - waited_s
         return CapturedState(index, capture, end, digests, cost_s, waited_s, obstacle)
+
+    def _own_outcome(self, capture: Capture) -> tuple[_Outcome, dict[str, str]]:
+        """Return this rank's message to the others, and the content IDs that its digests needed."""
+        content_ids: dict[str, str] = {}
+        digests: dict[str, str] = {}
+        if self._replication is not None:
+            content_ids = self._content_ids(capture, capture.shards)
+            digests = self._replication.digests_by_group(capture, content_ids)
+        obstacle = self._model.describe_restructuring() if self._shares_errors else ""
+        return _Outcome(digests, obstacle), content_ids
+
+    def _update_is_on_every_node(self, capture: Capture) -> None:
+        # The planner keeps this list until the model's or the optimizer's tensors change their form.
+        if self._planner.fixed is self._examined_shards:
+            return
+        self._examined_shards = self._planner.fixed
+        has_irreplaceable_ranks = self._labels.needs_every_rank or not self._is_symmetric
+        # ``needs_mirror`` is true if some node lacks a part of the weights, as with FSDP across nodes.
+        self.is_on_every_node = not (has_irreplaceable_ranks or needs_mirror(capture, self._memory.nodes))
 
     def _index_of(
         self,
@@ -237,12 +256,8 @@ class LiveState:
         memory = self._memory
         labels = self._labels
         chunks, end, sources = self._planner.lay_out(capture.shards)
-        # ``fixed`` stays the same object until the model's or the optimizer's tensors change their form.
-        if self._planner.fixed is not self._examined_shards:
-            self._examined_shards = self._planner.fixed
-            is_unique = labels.needs_every_rank or not self._is_symmetric
-            self.is_on_every_node = not (is_unique or needs_mirror(capture, memory.nodes))
         if self._replication is None:
+            # No comparison has needed the IDs of all frozen parameters, so only this rank's chunks get them.
             content_ids = self._content_ids(capture, chunks)
         part = Part(
             f"{memory.session}-{serial}",

@@ -4,7 +4,11 @@ A buffer maps a *slot* of shared memory, which is *sealed* once its snapshot is 
 of a snapshot on another node. The ``Schedule`` chooses the buffer for each snapshot from the ranks' common
 vote, so all ranks keep the same steps.
 
-After the resume, ``Snapshotter`` calls ``start_mirroring`` and ``start``, and then ``apply`` after each step.
+``Snapshotter`` calls ``record_resume`` if it has resumed from memory, then ``start_mirroring`` and ``start``,
+and ``apply`` after each step. The launcher gives each rank four slots, one more than a job can request.
+Suppose that the job wants two, and has resumed from slot 1. ``start`` orders them 0, 2, 3, 1, and frees the
+memory of 0 and 2. Snapshots then go to 3 and 1 in turn. Slot 0 is added if the job mirrors its snapshots.
+
 ``memory.link`` is the connection to the launcher, without which no snapshot survives a restart.
 """
 
@@ -56,6 +60,8 @@ class SnapshotHandle(NamedTuple):
 class BufferPool:
     """Applies the decisions of the ``Schedule`` to one rank's buffers and their mirrors.
 
+    ``overhead`` is the fraction of training time that snapshots may take.
+
     Attributes:
         schedule: refers to the buffers by their index in ``buffers``. It has none until ``start``.
         mirroring: None while the job cannot mirror its snapshots.
@@ -92,6 +98,8 @@ class BufferPool:
     ) -> Buffer | None:
         """Set up mirroring if the job can use it. Collective.
 
+        ``mirrors`` are those that this node holds for another. All ranks but its first pass None.
+
         Returns the buffer whose snapshot still has mirrors from before the restart, if there is one.
         """
         memory = self._memory
@@ -99,11 +107,12 @@ class BufferPool:
             return None
         mirroring = Mirroring(memory.mirror_link, self._ranks, memory.nodes)
         # Keep no mirror of a later step than the resumed one, and none at all (-1) unless memory was resumed.
-        step = resumed.reader.part.step if resumed and resumed.slot else -1
+        step = resumed.reader.part.step if resumed is not None and resumed.is_from_memory else -1
         not_newer = [snapshot for snapshot in snapshots_in(memory.slots) if snapshot.step <= step]
         kept = mirroring.find_mirrored(not_newer, mirrors)
         # With replicas, a peer heals a lost node. A mirrored snapshot occupies a buffer, so two are needed.
         is_wanted = is_only_replica and self._num_buffers(resumed) > 1
+        # This connects each node to the node that will hold its mirrors in this attempt (``session``).
         if not mirroring.pair(memory.session, kept, is_wanted=is_wanted):
             return None
         self.mirroring = mirroring
@@ -121,7 +130,7 @@ class BufferPool:
         num_unused = len(order) - self._num_buffers(resumed)
         for index in order[:num_unused]:
             self.buffers[index].release()
-        if resumed is not None and resumed.slot is not None and num_unused < len(order):
+        if resumed is not None and resumed.is_from_memory and num_unused < len(order):
             copied: Future[None] = Future()
             copied.set_result(None)
             self.newest = SnapshotHandle(
@@ -153,7 +162,11 @@ class BufferPool:
         return None if decision.copy_to is None else self.buffers[decision.copy_to]
 
     def abandon_stale_mirror(self) -> None:
-        """While mirroring keeps failing, drop the last mirrored snapshot, which a resume would prefer."""
+        """While mirroring keeps failing, drop this rank's own part of the last mirrored snapshot.
+
+        After a node's loss, a resume prefers that snapshot, however old, because only it has all parts.
+        Without the local parts, the resume uses a surviving node's newest snapshot instead.
+        """
         mirroring = self.mirroring
         if mirroring is None or mirroring.newest is None or not mirroring.keeps_failing:
             return
@@ -199,7 +212,7 @@ class BufferPool:
         if link is None or link.has_buffers:
             return wanted
         # The launcher has left this snapshot in memory because it could not write it, so it is the only copy.
-        return min(wanted, 1) if resumed is not None and resumed.slot is not None else 0
+        return min(wanted, 1) if resumed is not None and resumed.is_from_memory else 0
 
     def _release_unused(self) -> None:
         kept = [self.buffers[index] for index in self.schedule.buffers]

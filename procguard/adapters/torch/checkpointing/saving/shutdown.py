@@ -34,11 +34,12 @@ class FinalCheckpoint:
     ) -> None:
         """Write the live state of ``step``, or the newest snapshot if the live state is not safe.
 
-        ``Snapshotter.finish`` describes the arguments. The copier must be idle.
+        ``is_writer`` is False if another replica should write it, and ``is_complete`` means that the training
+        has run to its end. The copier must be idle.
         """
-        link = self.memory.link
+        launcher = self.memory.link
         if has_failed:
-            if link is not None:
+            if launcher is not None:
                 return  # procguard-run will resume from the last snapshot or write it to disk
             step = None
         elif wait_for_ranks:
@@ -58,8 +59,8 @@ class FinalCheckpoint:
         )
         if is_published:
             self.pool.release_all()
-            if is_complete and is_writer and link is not None and self.ranks.rank == 0:
-                link.announce_finish(final_step)
+            if is_complete and is_writer and launcher is not None and self.ranks.rank == 0:
+                launcher.announce_finish(final_step)
 
     def _prepare(self, step: int | None, *, wait_for_ranks: bool) -> tuple[int, Content] | None:
         """Return the step and the content to write, if there are any. Takes a snapshot if it can."""

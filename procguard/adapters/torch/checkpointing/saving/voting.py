@@ -3,8 +3,14 @@
 A *vote* is a tuple of flags, which the all-reduce combines with a logical OR. Each rank passes the result to
 its own ``Schedule``, and so gets the same plan.
 
-A script's exit handler writes the final checkpoint without collectives, so it relies on the latest comparison
-to know which tensors are equal on all ranks.
+In each step, ``Snapshotter`` makes these calls:
+
+1. ``vote_committed`` starts the all-reduce. A rank without a step to save calls ``vote_discarded`` instead,
+   and one whose weights differ from those of the other replicas calls ``vote_withheld``.
+2. Optionally, ``end_if_discarded`` looks at the result early, and may end the step here.
+3. ``result`` ends the vote. If the step may be saved, ``decide`` turns the result into the plan.
+
+``wait`` serves only the final checkpoint, which can begin during a vote.
 """
 
 from __future__ import annotations
@@ -20,8 +26,9 @@ from procguard.snapshots.schedule import Plan, Vote
 
 COMPARE_FIRST = 8
 COMPARE_EVERY = 101
-"""The steps that compare replicated tensors even without a snapshot, for the sake of an exit handler.
+"""The steps in which ``LiveState`` compares the ranks' tensors even without a snapshot.
 
+Equal tensors are stored once. An exit handler cannot run collectives, so it relies on the last comparison.
 A prime does not coincide with a script's periodic averaging.
 """
 
@@ -30,7 +37,8 @@ class Voter:
     """Casts one rank's votes. In each step, every rank calls one ``vote`` method, and later ``result``.
 
     Attributes:
-        serial: the number of the last vote on a committed step, or 0. It is the same on all ranks.
+        serial: the number of the last vote on a committed step, or 0. It is the same on all ranks, and
+            makes the name of a snapshot unique.
     """
 
     def __init__(
@@ -63,7 +71,10 @@ class Voter:
         self._failures = self._failures._replace(lacks_memory=True)
 
     def vote_committed(self, step: int, *, is_writer: bool, wants_stop: bool) -> None:
-        """Vote after a successful step. The copy of the previous snapshot must have ended."""
+        """Vote after a successful step. The copy of the previous snapshot must have ended.
+
+        ``is_writer`` is whether this replica writes the job's checkpoints.
+        """
         schedule = self._pool.schedule
         mirroring = self._pool.mirroring
         if self._is_milestone_due(step):
@@ -76,6 +87,8 @@ class Voter:
             wants_stop=wants_stop,
         )
         if mirroring is not None:
+            # Each rank has its own RNG state, so it always needs a *mirror* (a copy on another node).
+            # ``mirroring`` adds how the last copy went, and whether the next is due.
             vote = mirroring.vote(vote._replace(needs_mirror=True), time.monotonic())
         self.serial = self._num_votes + 1
         self._cast(vote)
