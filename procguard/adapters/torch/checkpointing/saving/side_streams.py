@@ -47,6 +47,9 @@ class SideStreams:
             stream for stream in self._by_device[device] if self._next_wait.get(stream, 0) <= self._snapshot
         ]
         events = {stream: stream.record_event() for stream in streams if not stream.query()}
+        for stream in list(self._timeouts):
+            if stream in streams and stream not in events:  # it is idle, which ends its series of timeouts
+                del self._timeouts[stream]
         if not events:
             return 0.0
         torch.cuda.current_stream(device).synchronize()  # most of them wait for the step's own kernels
