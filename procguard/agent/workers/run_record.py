@@ -123,6 +123,8 @@ def abandoned_runs(specs: DefaultLogsSpecs, run_id: str) -> Iterator[tuple[RunDi
             directory = RunDirectory.acquire(path.parent)
             if record := _read(path, run_id):  # reread: the run may have ended before we got the lock
                 yield directory, record
+            else:
+                directory.release()
 
 
 def _is_private(directory: Path) -> bool:

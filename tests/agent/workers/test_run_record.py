@@ -65,3 +65,19 @@ def test_a_run_directory_that_is_a_symlink_group_writable_or_owned_by_another_us
         assert list(abandoned_runs(logs, "job")) == [], "it belongs to another user"
     ((found, _),) = abandoned_runs(logs, "job")
     found.close()
+
+
+def test_a_run_that_ends_just_before_it_is_locked_is_unlocked_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logs = DefaultLogsSpecs(str(tmp_path))
+    running = create_run(logs, "job")
+    acquire = RunDirectory.acquire
+
+    def acquire_after_the_end(path: Path) -> RunDirectory:
+        running.close()
+        return acquire(path)
+
+    monkeypatch.setattr(RunDirectory, "acquire", acquire_after_the_end)
+    assert list(abandoned_runs(logs, "job")) == []
+    acquire(running.path).release()  # raises if the directory is still locked
