@@ -101,8 +101,9 @@ class JobPlan(LaunchConfig):
     external_lighthouse: Address | None = None
     """If None, node 0 starts one at ``master_addr``. Without that, nodes meet in ``checkpoint_dir``."""
     given_launch_id: str = ""
+    """``PROCGUARD_LAUNCH_ID``. It names one start of the job, while ``run_id`` (the job ID) names the job."""
     launch_id: str = ""
-    """Like ``run_id``, it may be empty until the nodes have met in the directory."""
+    """The given ID or a generated one. Like ``run_id``, it may be empty until the nodes have met."""
     is_rank_assigned: bool = False
     """Whether the lighthouse has chosen ``node_rank``, which a spare can then take over."""
     quorum_timeout_s: float = 600.0

@@ -60,7 +60,7 @@ from procguard.transport import address_file
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.codec import try_decode
-from procguard.wire.lease_record import LEASE_DIRECTORY
+from procguard.wire.lease_record import LEASE_DIRECTORY, LeaseRecord
 from procguard.wire.node_list_messages import NodeListAnswer, NodeListRequest, Presence
 from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.protocol import Message
@@ -100,6 +100,8 @@ class HostingThread:
     The children find the address file and the directory report through ``os.environ``.
 
     Args:
+        settings: ``token`` identifies this launcher, and ``launch`` describes the options that all nodes
+            share. ``is_alone`` means that the job has one node.
         directory: the checkpoint directory, or empty to learn it from the workers.
         lighthouse: the lighthouse that this launcher has started at the fixed address. It is closed with
             this object.
@@ -107,7 +109,7 @@ class HostingThread:
         first_port: the first port to try for a lighthouse on this node.
 
     Attributes:
-        state: the state machine, which other threads may only read.
+        state: the state machine, which other threads may only read. ``answer`` is the lighthouse's latest.
         recorder: the job's incidents and report, if it has replicas.
         on_error: called once, on a background thread, with the error that ``check`` raises.
         on_stop_request: called on that thread if an operator stops the job, before this process gets SIGTERM.
@@ -270,7 +272,7 @@ class HostingThread:
                 if is_answering and address == self.state.address:
                     observer.transport.close()
                 else:
-                    observer.close()
+                    observer.close()  # drops unsent requests first, so it cannot block
 
     def _turn(self, now: float) -> None:
         """Pass all new input to the machine, perform its effects, and publish its state."""
@@ -331,6 +333,7 @@ class HostingThread:
         ready = self._report.with_suffix(READY_SUFFIX)
         self._files.mkdir(0o700, exist_ok=True)
         if address is not None and (self._addresses[-1:] != [address] or not self._address_file.exists()):
+            # Keep the old addresses: a process follows the file only if it lists the one that it was given.
             addresses = [*(other for other in self._addresses if other != address), address]
             replace_file(
                 self._address_file,
@@ -378,22 +381,10 @@ class HostingThread:
         record = effect.record
         try:
             directory = locate(effect.directory)
-            # This node contends for the first time. Reserve ports now, because the record must name the
-            # address of a lighthouse that starts only if the write wins.
-            if record is not None and not record.address:
-                self._ports = self._ports or PortPair.first_free(bind_address(self._host), self._first_port)
-                record = replace(record, address=str(Address(self._host, self._ports.port)))
-            if record is None:
-                newest = read_lease(directory, effect.known)
-            else:
-                # The record has only the job key's public half. The holder stores the secret half below, and
-                # the other launchers load it in ``follow``.
-                public = self._key.public_for(record, name=digest([record.launch, record.job]))
-                newest = append_lease(directory, replace(record, key=public))
-            if newest is not None and self._settings.launch in (
-                newest.launch,
-                without_command(newest.launch),
-            ):
+            newest = (
+                read_lease(directory, effect.known) if record is None else self._append(directory, record)
+            )
+            if newest is not None and self._is_own_launch(newest):
                 self._key.follow(directory, newest)
         except (OSError, ValueError, UsageError) as error:
             text = getattr(error, "strerror", "") or str(error)
@@ -406,6 +397,22 @@ class HostingThread:
             self._reserved_in = directory
             # Set disk space aside, so that the lease can still be written if the disk fills up.
             reserve_space(directory, self._settings.token)
+
+    def _append(self, directory: Location, record: LeaseRecord) -> LeaseRecord | None:
+        """Try to write ``record``, and return the newest record, which may be a competitor's."""
+        # This node contends for the first time. Reserve ports now, because the record must name the address
+        # of a lighthouse that starts only if the write wins.
+        if not record.address:
+            self._ports = self._ports or PortPair.first_free(bind_address(self._host), self._first_port)
+            record = replace(record, address=str(Address(self._host, self._ports.port)))
+        # The record has only the job key's public half. The winner stores the secret half (``_key.store``),
+        # and the other launchers load it (``_key.follow``).
+        public = self._key.public_for(record, name=digest([record.launch, record.job]))
+        return append_lease(directory, replace(record, key=public))
+
+    def _is_own_launch(self, record: LeaseRecord) -> bool:
+        """Compare the descriptions of the launch. An earlier release's also has the command's text."""
+        return self._settings.launch in (record.launch, without_command(record.launch))
 
     def _release(self) -> None:
         """Release the lease. The loop has exited, so first apply the storage results that it has missed."""

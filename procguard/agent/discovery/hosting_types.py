@@ -43,7 +43,11 @@ class Settings(NamedTuple):
     """Whether the job has one node. The lease then only publishes the address, and is not renewed."""
     timeout_s: float = 600.0
     unnamed_nodes: int = 0
-    """The job's maximum size, if only ``command`` can show that this launcher belongs to it. Otherwise 0."""
+    """The job's maximum size if it has an address but no ID, otherwise 0.
+
+    Two such jobs may use the same address by mistake. Once this many nodes have node 0's ``command``, the
+    lighthouse rejects a node with another.
+    """
 
 
 @dataclass(frozen=True, slots=True)

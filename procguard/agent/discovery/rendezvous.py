@@ -1,19 +1,23 @@
 """Connects this node's agent to the lighthouse, which is ProcGuard's rendezvous server.
 
-An *external* lighthouse is started separately from the job. Without one, a node of the job starts an
-*embedded* lighthouse. The *endpoint* is the value of ``--rdzv-endpoint``.
+Each node of a job runs ``procguard-run --nnodes 2 --node-rank N --master-addr A train.py``:
 
-The launcher calls ``choose_route``, and then enters ``join_job``. A *fixed address* is one that follows from
-the command line, where the job's first lighthouse listens. Without one, the nodes meet in the checkpoint
-directory. In both cases, a ``HostingThread`` then follows the lighthouse if it moves to another node.
+1. ``choose_route`` finds no *external* lighthouse, one that was started separately at ``--rdzv-endpoint``.
+   The job therefore needs an *embedded* one, which one of its nodes starts.
+2. In ``join_job``, node 0 starts it on A, at a port derived from ``--master-port``. Node 1 polls that *fixed
+   address*, and checks that what answers there belongs to its own job (``_find_at_fixed_address``).
+3. Both start a ``HostingThread``, which follows the lighthouse if it moves to another node, and connect.
 
-A *route* is a ``Mode`` of ``endpoints`` with an address. To *visit* a lighthouse is to ask whose it is
-without joining. The answer has its launch's description, the number of launchers that are ``present``, and an
-``outcome`` once its job has ended.
+That is the mode ``STATIC``. In ``ELECTED`` (torchrun's c10d backend), any launcher on the endpoint's host may
+start the lighthouse. ``DIRECTORY`` has no fixed address: ``HostingThread`` elects a node through the
+checkpoint directory. With ``--replicas``, the job's lighthouse already runs, so the nodes of one replica use
+it as an external one.
 
-The mode decides which node starts an embedded lighthouse: node 0 (``STATIC``), a node on the endpoint's host
-(``ELECTED``), or any node (``DIRECTORY``). ``MovedLighthouse`` reads the checkpoint directory, so that a node
-that arrives after a takeover does not wait at the fixed address.
+Names that tell jobs apart:
+
+- ``run_id`` is ``--rdzv-id``, and ``job_id`` is the name under which the lighthouse keeps that run.
+- ``launch_id`` is ``PROCGUARD_LAUNCH_ID``, which a scheduler may set for one start of the job.
+- ``launch`` is a text with both IDs and the port, which must be equal on all nodes.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from enum import Enum, auto
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -77,8 +82,29 @@ class _FixedLighthouse(NamedTuple):
     port: int
     started: EmbeddedLighthouse | None = None
     """The lighthouse, if this node has started it."""
-    is_shared: bool = False
-    """Whether it belongs to another job."""
+    is_other_jobs: bool = False
+
+
+class _Occupant(Enum):
+    """What the lighthouse on one of the job's ports means for this node."""
+
+    OWN_JOB = auto()
+    SHAREABLE = auto()
+    """It belongs to another job, but can serve this one too."""
+    RIVAL = auto()
+    """A running job has the port that this node needs as node 0."""
+    UNUSABLE = auto()
+    """Keep waiting. For example, its job has ended, and it will release the port soon."""
+
+
+class _Target(NamedTuple):
+    """The lighthouse to connect to, and how this node presents itself there."""
+
+    parameters: Parameters
+    run_id: str
+    own_address: str | None
+    hosting: HostingThread | None = None
+    fixed_address: Address | None = None
 
 
 def choose_route(plan: JobPlan, environment: Mapping[str, str]) -> Route:
@@ -126,56 +152,25 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
         LighthouseUnreachable: no lighthouse responds.
         LighthouseRejected: the lighthouse rejects this node.
     """
-    is_shared = route.mode is Mode.EXTERNAL
+    is_external = route.mode is Mode.EXTERNAL
     environment = link.environment
     parameters = _parameters(
         plan, plan.rdzv_endpoint or route.host or plan.checkpoint_dir, route, environment
     )
     with ExitStack() as stack:
-        address = plan.local_addr
-        run_id = plan.run_id or DEFAULT_RUN_ID
-        fixed_address = None
-        hosting = None
-        if not is_shared:
-            hosting, fixed_address = _find_or_host(plan, route, parameters.join_timeout_s, link, stack)
-            lighthouse = hosting.wait_until_joined() if hosting else fixed_address
-            if hosting and hosting.is_open_to_network:
-                link.console.remark(OPEN_TO_ALL)
-            source = "--rdzv-endpoint" if plan.rdzv_endpoint else "--master-addr and --master-port"
-            if route.mode is Mode.DIRECTORY and hosting:
-                source = "--checkpoint-dir"
-                run_id = plan.run_id or hosting.state.job
-            parameters = parameters._replace(lighthouse=str(lighthouse), lighthouse_source=source)
-            # If this node is the endpoint's host, advertise the endpoint's hostname. Do not resolve the name
-            # here, because the result may be a loopback address, which other nodes cannot reach.
-            if not address and route.host and can_bind(route.host):
-                address = route.host
-        rendezvous = connect(
-            parameters.lighthouse,
-            run_id,
-            parameters.limits._replace(max_restarts=plan.total_restarts),
-            lighthouse_source=parameters.lighthouse_source,
-            local_world_size=plan.nproc_per_node,
-            address=address,
-            node_rank=parameters.node_rank,
-            master_port=route.port if route.mode in (Mode.STATIC, Mode.DIRECTORY) else 0,
-            join_timeout_s=parameters.join_timeout_s,
-            connect_timeout_s=parameters.connect_timeout_s,
-            keep_alive_s=parameters.keep_alive_s,
-            has_default_keep_alive=not plan.rdzv_configs.keys()
-            & {"keep_alive_interval", "keep_alive_max_attempt"},
-            launcher=hosting.state.token if hosting else "",
-            host="" if plan.replicas or link.replica else socket.gethostname(),
-            release="" if plan.replicas or link.replica else own_release(),
-            is_shared=is_shared,
-            fixed_address=fixed_address if route.mode is Mode.STATIC else None,
-            may_move=True,
-            waits_as_spare=route.mode is Mode.DIRECTORY or plan.is_rank_assigned,
-            environ=environment if is_shared else {KEYS_VARIABLE: hosting.key_file if hosting else ""},
-        )
+        if is_external:
+            target = _Target(parameters, plan.run_id or DEFAULT_RUN_ID, plan.local_addr)
+        else:
+            target = _await_embedded(plan, route, parameters, link, stack)
+        parameters = target.parameters
+        hosting = target.hosting
+        rendezvous = _connect(plan, route, target, link)
         stack.callback(rendezvous.leave)
         link.console.lighthouse = Contact(
-            parse_address(parameters.lighthouse), rendezvous.connect, JOB_PREFIX + run_id, is_shared
+            parse_address(parameters.lighthouse),
+            rendezvous.connect,
+            JOB_PREFIX + target.run_id,
+            is_separate=is_external,
         )
         if hosting is not None:
             hosting.on_error = rendezvous.expel
@@ -184,13 +179,70 @@ def join_job(plan: JobPlan, route: Route, link: GroupLink) -> Iterator[Lighthous
         try:
             yield rendezvous
         except LighthouseUnreachable:
-            if is_shared:
+            if is_external:
                 raise
             raise LighthouseUnreachable(
                 f"the node that hosts the job's lighthouse at {parameters.lighthouse} exited or is "
                 "unreachable. Restart procguard-run on all nodes. Another node can take over only if all "
                 "nodes share a checkpoint directory."
             ) from None
+
+
+def _await_embedded(
+    plan: JobPlan, route: Route, parameters: Parameters, link: GroupLink, stack: ExitStack
+) -> _Target:
+    """Find or start the job's embedded lighthouse, and wait until it has admitted this launcher."""
+    hosting, fixed_address = _find_or_host(plan, route, parameters.join_timeout_s, link, stack)
+    lighthouse = hosting.wait_until_joined() if hosting else fixed_address
+    if hosting and hosting.is_open_to_network:
+        link.console.remark(OPEN_TO_ALL)
+    run_id = plan.run_id or DEFAULT_RUN_ID
+    source = "--rdzv-endpoint" if plan.rdzv_endpoint else "--master-addr and --master-port"
+    if route.mode is Mode.DIRECTORY and hosting:
+        source = "--checkpoint-dir"
+        run_id = plan.run_id or hosting.state.job
+    parameters = parameters._replace(lighthouse=str(lighthouse), lighthouse_source=source)
+    # If this node is the endpoint's host, advertise the endpoint's hostname. Do not resolve the name here,
+    # because the result may be a loopback address, which other nodes cannot reach.
+    own_address = plan.local_addr
+    if not own_address and route.host and can_bind(route.host):
+        own_address = route.host
+    return _Target(parameters, run_id, own_address, hosting, fixed_address)
+
+
+def _connect(plan: JobPlan, route: Route, target: _Target, link: GroupLink) -> LighthouseRendezvous:
+    parameters = target.parameters
+    hosting = target.hosting
+    is_external = route.mode is Mode.EXTERNAL
+    is_one_world = not (plan.replicas or link.replica)
+    keep_alive_options = plan.rdzv_configs.keys() & {"keep_alive_interval", "keep_alive_max_attempt"}
+    return connect(
+        parameters.lighthouse,
+        target.run_id,
+        parameters.limits._replace(max_restarts=plan.total_restarts),
+        lighthouse_source=parameters.lighthouse_source,
+        local_world_size=plan.nproc_per_node,
+        address=target.own_address,
+        node_rank=parameters.node_rank,
+        # Only in these modes is the route's port the workers' MASTER_PORT. 0 selects a free port.
+        master_port=route.port if route.mode in (Mode.STATIC, Mode.DIRECTORY) else 0,
+        join_timeout_s=parameters.join_timeout_s,
+        connect_timeout_s=parameters.connect_timeout_s,
+        keep_alive_s=parameters.keep_alive_s,
+        has_default_keep_alive=not keep_alive_options,
+        launcher=hosting.state.token if hosting else "",
+        # With these, the rendezvous can exclude or drain this host, and detect mixed ProcGuard versions.
+        host=socket.gethostname() if is_one_world else "",
+        release=own_release() if is_one_world else "",
+        is_shared=is_external,
+        # As in torchrun, node 0's address is the workers' MASTER_ADDR, until the lighthouse moves.
+        fixed_address=target.fixed_address if route.mode is Mode.STATIC else None,
+        may_move=True,
+        # A spare must outlast the join timeout while the job trains without it.
+        waits_as_spare=route.mode is Mode.DIRECTORY or plan.is_rank_assigned,
+        # The user's credentials are for an external lighthouse. An embedded one has its own key, or none.
+        environ=link.environment if is_external else {KEYS_VARIABLE: hosting.key_file if hosting else ""},
+    )
 
 
 def _find_or_host(
@@ -204,13 +256,13 @@ def _find_or_host(
     master = Address(route.host, route.port) if route.host else None
     rank = (plan.node_rank or 0) if route.mode is Mode.STATIC else None
     settings = Settings(
-        token=uuid4().hex,
+        token=uuid4().hex,  # identifies this launcher
         host=socket.gethostname(),
         launch=_launch(plan, route, link.environment),
         command=digest([os.getcwd(), plan.checkpoint_dir, *plan.command]),
         job_prefix=JOB_PREFIX,
         job_id=plan.run_id or (DEFAULT_RUN_ID if master else ""),
-        node_count=0,
+        node_count=0,  # the rendezvous assigns the node ranks
         rank=rank,
         timeout_s=timeout_s,
         # Nonzero if the job has no ID, so that only ``command`` can show that a node belongs to it.
@@ -219,13 +271,13 @@ def _find_or_host(
     lighthouse = None
     first_port = LIGHTHOUSE_PORT
     if master is not None:
-        port, lighthouse, is_shared = _find_at_fixed_address(plan, route, settings, stack)
+        port, lighthouse, is_other_jobs = _find_at_fixed_address(plan, route, settings, stack)
         settings = settings._replace(
             fixed_address=Address(route.host, port), hosts_fixed_address=lighthouse is not None
         )
         if lighthouse is not None and not plan.checkpoint_dir:
             link.console.remark(DEPENDS_ON_NODE_0)
-        if is_shared:
+        if is_other_jobs:
             return None, settings.fixed_address
     elif "lighthouse_port" in plan.rdzv_configs:
         (first_port,) = _ports(plan, route)
@@ -250,44 +302,21 @@ def _find_at_fixed_address(
     target = f"the job's lighthouse on {route.host}, port {' or '.join(map(str, ports))}"
     attempts = _attempts(target, settings.timeout_s)
     waited_s = 0.0
-    job_id = JOB_PREFIX + settings.job_id
     moved = _moved_lighthouse(plan, route, settings.launch)
     # A node that has the address serves it in any case, for nodes that do not know the directory.
     has_address = _should_host(plan, route) and can_bind(route.host)
     while True:
         if not has_address and moved.is_serving():
-            return _FixedLighthouse(ports[0])  # ``hosting`` follows the lease
+            return _FixedLighthouse(ports[0])  # after a takeover, ``HostingThread`` finds the new address
         is_taken = False
         for port in [port for port in ports if _is_lighthouse(route.host, port)]:
-            address = Address(route.host, port)
-            # Node 0 starts its own lighthouse, so this one is another launcher's. If its job has ended, it
-            # will release the port soon.
-            if settings.rank == 0:
-                answer = visit(
-                    address,
-                    VISIT_TIMEOUT_S,
-                    launch=settings.launch,
-                    command=settings.command,
-                    rank=0,
-                    job_id=job_id,
-                )
-                is_taken |= answer is not None and answer.present > 0 and answer.outcome is None
-            elif (answer := visit(address, VISIT_TIMEOUT_S, job_id=job_id)) is None:
-                if accepts_nodes(route.host, port, job_id):  # an earlier release, or merely slow
-                    return _FixedLighthouse(port)
-            elif answer.outcome is None and answer.launch == settings.launch:
-                return _FixedLighthouse(port)
-            # As in torchrun, jobs with IDs of their own may share a c10d endpoint.
-            elif (
-                route.mode is Mode.ELECTED and _given_run_id(plan) and accepts_nodes(route.host, port, job_id)
-            ):
-                return _FixedLighthouse(port, is_shared=True)
-        # ``may_appear`` holds briefly while the nodes of an unfinished job may be about to take over. Among
-        # several launchers on this host, the one that gets the lock starts the lighthouse.
+            occupant = _identify_occupant(plan, route, settings, port)
+            if occupant in (_Occupant.OWN_JOB, _Occupant.SHAREABLE):
+                return _FixedLighthouse(port, is_other_jobs=occupant is _Occupant.SHAREABLE)
+            is_taken |= occupant is _Occupant.RIVAL
+        # ``may_appear`` holds briefly while the nodes of an unfinished job may be about to take over.
         if _should_host(plan, route) and not moved.may_appear():
-            with suppress(Locked):
-                stack.enter_context(host_lock(f"lighthouse-{ports[0]}"))
-                lighthouse = _start_lighthouse(route.host, ports, settings)
+            if (lighthouse := _start_unless_locked(route.host, ports, settings, stack)) is not None:
                 return _FixedLighthouse(lighthouse.ports.port, started=lighthouse)
             if is_taken or (settings.rank == 0 and waited_s > CONFLICT_S):
                 raise UsageError(
@@ -295,6 +324,40 @@ def _find_at_fixed_address(
                     "rank 0. Use a unique --master-port for each job, and a unique --node-rank on each node."
                 )
         waited_s = next(attempts)
+
+
+def _identify_occupant(plan: JobPlan, route: Route, settings: Settings, port: int) -> _Occupant:
+    """Query a lighthouse without joining it.
+
+    ``visit`` returns whose it is. ``accepts_nodes`` only shows that this job has not ended there.
+    """
+    address = Address(route.host, port)
+    job_id = JOB_PREFIX + settings.job_id
+    if settings.rank == 0:  # node 0 starts its own lighthouse, so this one is another launcher's
+        answer = visit(
+            address, VISIT_TIMEOUT_S, launch=settings.launch, command=settings.command, rank=0, job_id=job_id
+        )
+        is_running = answer is not None and answer.present > 0 and answer.outcome is None
+        return _Occupant.RIVAL if is_running else _Occupant.UNUSABLE
+    answer = visit(address, VISIT_TIMEOUT_S, job_id=job_id)
+    if answer is None:  # an earlier release, or merely slow
+        return _Occupant.OWN_JOB if accepts_nodes(route.host, port, job_id) else _Occupant.UNUSABLE
+    if answer.outcome is None and answer.launch == settings.launch:
+        return _Occupant.OWN_JOB
+    # As in torchrun, jobs with IDs of their own may share a c10d endpoint.
+    if route.mode is Mode.ELECTED and _given_run_id(plan) and accepts_nodes(route.host, port, job_id):
+        return _Occupant.SHAREABLE
+    return _Occupant.UNUSABLE
+
+
+def _start_unless_locked(
+    host: str, ports: Sequence[int], settings: Settings, stack: ExitStack
+) -> EmbeddedLighthouse | None:
+    """Start the lighthouse, or return None if another launcher on this host has claimed the ports."""
+    with suppress(Locked):
+        stack.enter_context(host_lock(f"lighthouse-{ports[0]}"))
+        return _start_lighthouse(host, ports, settings)
+    return None
 
 
 def _launch(plan: JobPlan, route: Route, environment: Mapping[str, str]) -> str:

@@ -53,8 +53,11 @@ def start_hosting(plan: JobPlan, console: LaunchConsole) -> HostingThread:
 def finished_outcome(plan: JobPlan, pause: Callable[[float], None]) -> OutcomeView | None:
     """If this node's launch has already finished, wait for its nodes to exit, and return its outcome.
 
-    Call this only if a scheduler has set the launch ID (``is_named_launch``), because it may replace a node
-    after the end. Any other node that arrives after the end starts another run.
+    A scheduler may start the replacement for a failed node after training has finished. That node must not
+    train again. It waits, because the job succeeds only if the main process then saves the model and exits.
+
+    Call this only if the scheduler has set the launch ID (``is_named_launch``). Without one, a node that
+    arrives after the end starts another run.
     """
     launch = _settings(plan).launch
     directory = locate(plan.checkpoint_dir)
@@ -65,6 +68,7 @@ def finished_outcome(plan: JobPlan, pause: Callable[[float], None]) -> OutcomeVi
             record = read_lease(directory)
         except OSError:
             return None  # reported when this node tries to join
+        # Releases differ in whether the description quotes the command, so compare without it.
         if (
             record is None
             or without_command(record.launch) != without_command(launch)
@@ -85,17 +89,29 @@ def has_finished(outcome: OutcomeView | None) -> bool:
 
 
 def _settings(plan: JobPlan) -> Settings:
+    """Describe this launcher and its job.
+
+    Nodes belong together if their ``launch`` texts are equal. The text has the IDs that the user has given:
+    ``--rdzv-id`` for the job, and ``PROCGUARD_LAUNCH_ID`` for this start of it.
+    """
     nodes = plan.max_nodes
     directory = plan.checkpoint_dir
     address = Address(plan.master_addr, plan.master_port or LIGHTHOUSE_PORT) if plan.master_addr else None
-    job_id = "" if plan.run_id == DEFAULT_JOB else plan.run_id
+    given_run_id = "" if plan.run_id == DEFAULT_JOB else plan.run_id
+    # A generated launch ID differs between nodes, so only a single node can use it.
     launch_id = plan.launch_id if nodes == 1 else plan.given_launch_id
     options = f"--replicas {plan.replicas} --nnodes {nodes}"
     return Settings(
         token=uuid4().hex,
         host=socket.gethostname(),
         launch=describe_launch(
-            options, job_id, launch_id, address, plan.script, directory, has_arguments=len(plan.script) != 1
+            options,
+            given_run_id,
+            launch_id,
+            address,
+            plan.script,
+            directory,
+            has_arguments=len(plan.script) != 1,
         ),
         command=digest([os.getcwd(), directory, *plan.script]),
         job_prefix="",
@@ -105,7 +121,7 @@ def _settings(plan: JobPlan) -> Settings:
         fixed_address=address,
         is_alone=nodes == 1,
         # Without an ID, only the command tells this job's nodes from those of another job at the address.
-        unnamed_nodes=nodes if address and not (job_id or launch_id) else 0,
+        unnamed_nodes=nodes if address and not (given_run_id or launch_id) else 0,
     )
 
 
@@ -119,11 +135,12 @@ def _start_at(address: Address, plan: JobPlan, settings: Settings) -> EmbeddedLi
         ports = PortPair.first_free(bind, port) if is_alone and not plan.master_port else PortPair(bind, port)
     except OSError as error:
         if isinstance(error, Locked) and not is_alone:
-            # Another job's launcher has the port. Keep it from admitting this job's other nodes.
+            # Another job's lighthouse has the port. Notify it, so that it rejects this job's other nodes.
             warn_off(address, settings.launch, settings.command)
         raise UsageError(
             f"cannot start the job's lighthouse: port {port} or {port + 1} is in use. Choose "
             "another --master-port on all nodes, or use a running lighthouse with --rdzv-endpoint HOST:PORT."
         ) from None
+    # Nodes with a fixed address need not share a directory, so several could not exchange a key.
     keys = single_node_key() if is_alone and plan.checkpoint_dir else None
     return EmbeddedLighthouse.on_new_ports(ports, settings.token, settings.launch, keys)
