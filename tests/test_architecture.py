@@ -65,6 +65,7 @@ PURE = {
     "agent.group.messages",
     "agent.group.restart_budget",
     "agent.discovery.hosting",
+    "agent.discovery.hosting_state",
     "agent.discovery.hosting_types",
     "report.console.events",
     "report.console.replicas",
