@@ -1,27 +1,27 @@
 """Detects when the workers of one node stop making progress. Does no I/O.
 
-Progress is measured by the reports that the training script sends, usually one per step. For a script that
-sends none, every collective, send or receive counts as progress.
+``on_report`` receives the script's steps, or its collectives if it reports no steps. ``Investigator`` calls
+``check`` about once per second. Suppose that a job takes snapshots, has no ``--progress-timeout``, and hangs:
 
-A *round* lasts from one (re)start of the workers to the next. The timeout only triggers a restart while it is
-*armed*: normally from the first step until training ends. A script that uses ProcGuard's ``Manager`` can also
-set a second timeout, which needs no arming. It applies if the job's other replicas have continued training
-without this node's workers. Where neither applies, workers that save snapshots are restarted once they have
-stood still for too long (see ``limit``).
+- At 45 s without progress (*idle* time), an early alert requests the workers' stacks.
+- At 60 s, the automatic timeout expires. That is only a warning, because the script may be evaluating.
+- Later, ``on_positions`` receives samples of the stacks. Idle workers whose stacks do not move *stand still*.
+- Once all nodes have stood still for the ``HangLimit``, say 600 s, the last alert restarts the workers.
 
-Workers are *idle* while they make no progress, and *stand still* while their stacks do not move either. A
-replica is *left behind* if the others train without it. An alert has up to three stages: the request for
-stacks shortly before the timeout, the timeout's warning or restart, and after a warning the restart for
-standing still.
+In two cases, the timeout itself restarts them (``_choose_timeout``):
 
-A ``Watchdog`` (``system.progress``) measures idle time. Each process tells it with a ``Signal`` whether it is
-paused, waiting for peers, or running. ``GAP_FACTOR`` is the margin by which a timeout exceeds the longest
-known delay.
+- ``--progress-timeout`` is set, and the timeout is *armed*: normally from the first step until training ends.
+- The workers are a replica that is *left behind*: the other replicas train without it. The timeout is then
+  that of the script's ``Manager``.
+
+A ``Watchdog`` measures the idle time, which excludes declared pauses and times in which all workers wait for
+peers. A timeout exceeds the longest known delay by ``GAP_FACTOR``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
@@ -67,6 +67,58 @@ class WorldStatus(NamedTuple):
     """The time without any progress or collective, or 0 if a deadlock must not cause a restart now."""
 
 
+class _Stage(Enum):
+    """How far the alerts for the current stall have come."""
+
+    NO_ALERT = auto()
+    STACKS_REQUESTED = auto()
+    RESTART_ANNOUNCED = auto()
+    """A warning has said that a restart follows if the workers keep standing still."""
+    DONE = auto()
+
+
+class _Timeout(NamedTuple):
+    """The timeout that applies now, and what follows its expiry."""
+
+    seconds: float
+    why_only_warn: str
+    """Empty if the expiry restarts the workers."""
+    restart_in_s: float | None = None
+    """The time until the restart for standing still, if one is possible."""
+
+
+class _Movement:
+    """Tracks whether idle workers still move: they run collectives, or their stacks change."""
+
+    def __init__(self, now: float) -> None:
+        self.local_at = now
+        self.any_node_at = now
+        self.collective_at = now
+        self.child_seen_at = -inf
+        self.activity: Activity | None = None
+        self._positions: object = None
+
+    def add_collective(self, now: float) -> None:
+        self.local_at = now
+        self.collective_at = now
+
+    def add_sample(self, positions: object, now: float) -> None:
+        values = [*positions.values()] if isinstance(positions, dict) else []
+        self.activity = next((activity for activity in Activity if activity in values), None)
+        if self.activity or positions is None or self._positions not in (None, positions):
+            self.local_at = now
+        if self.activity is Activity.CHILD_PROCESS:
+            self.child_seen_at = now
+        self._positions = positions
+
+    def forget_sample(self) -> None:
+        self._positions = None
+        self.activity = None
+
+    def still_s(self, now: float) -> float:
+        return now - max(self.local_at, self.any_node_at)
+
+
 class HangDetector:
     """Detects hung workers. Call ``advance`` with the current time before each use.
 
@@ -79,7 +131,7 @@ class HangDetector:
     Attributes:
         interval_s: how often to call ``poll`` and ``check``.
         restart_obstacle: why workers that stand still must not be restarted, or an empty string.
-        is_on_trial: whether the workers started warm, and a hang would only lead to a cold retry.
+        is_on_trial: whether a warm restart has yet to complete a step. Only ``Investigator`` reads it.
     """
 
     def __init__(self, timeout: float | str | None, now: float, *, allow_rollback: bool = False) -> None:
@@ -112,24 +164,17 @@ class HangDetector:
         self._expects_reports = expects_reports
         self._is_starting = True
         self._steps_in_round = 0
-        # ``_moved_at`` is the last collective or change of a stack, and ``_active_at`` the last collective.
-        self._moved_at = now
-        self._others_moved_at = now
-        self._active_at = now
-        self._positions: object = None
-        self._activity: Activity | None = None
-        self._child_seen_at = -inf
+        self._movement = _Movement(now)
         self._limit.begin_round(is_one_world=not self._has_manager)
-        self._latest: dict[int, Report] = {}
-        self._reporters: set[int] = set()
+        self._latest_reports: dict[int, Report] = {}
+        self._reporting_pids: set[int] = set()
         """The PIDs that have reported progress in this round. Collectives count only while there is none."""
-        self._in_groups: set[int] = set()
-        """The PIDs that run collectives."""
-        self._restart_after_s = 0.0
+        self._collective_pids: set[int] = set()
+        self._left_behind_timeout_s = 0.0
         """The ``Manager``'s timeout for a replica that is left behind, or 0."""
         self._is_left_behind = False
-        self._has_warned = False
-        self._alert: ProgressAlert | None = None
+        self._has_warned_left_behind = False
+        self._stage = _Stage.NO_ALERT
         self._unarmed_reason = "the timeout starts at the first step or collective"
         # Earlier workers have shown that this script makes progress, so a hang during a restart counts too.
         if expects_reports or self._was_timed_by_collectives:
@@ -141,12 +186,12 @@ class HangDetector:
         if suspended_s := self._suspensions.tick(now):
             self._watchdog.skip(suspended_s, now)
             self._other_nodes.skip(suspended_s, now)
-            self._moved_at = min(now, self._moved_at + suspended_s)
+            self._movement.local_at = min(now, self._movement.local_at + suspended_s)
 
     @property
     def has_active_alert(self) -> bool:
         """Whether ``check`` has returned an alert and the workers have made no progress since."""
-        return self._alert is not None
+        return self._stage is not _Stage.NO_ALERT
 
     @property
     def last_step(self) -> int | None:
@@ -168,30 +213,35 @@ class HangDetector:
         return idle_s if self._steps_in_round and idle_s > self._timeout_s() else 0.0
 
     def on_report(self, report: Report) -> None:
-        """Handle a report of the script, or of the hook that the launcher loads into each worker.
-
-        The hook reports a collective without a ``state``, and sets ``collectives`` to False once the
-        process group is gone.
-        """
-        now = self._now
-        pid = report.pid
+        """Handle a report of a worker's listener, of the launcher's hook in a worker, or of the script."""
         if report.is_left_behind:
-            self._is_left_behind = not self._watchdog.is_waiting
-            for healer in [progress.pid for progress in self._latest.values() if progress.is_healing]:
-                self._watchdog.step(Signal.RESUME, now, healer)
+            self._on_left_behind()
         elif report.collectives is False:
-            self._stop_tracking_collectives(pid, "the process group has been destroyed")
+            self._stop_tracking_collectives(report.pid, "the process group has been destroyed")
         elif report.state is None:
-            self._in_groups.add(pid)
-            self._moved_at = now
-            self._active_at = now
-            if not self._reporters:
-                self._was_timed_by_collectives = not self._expects_reports
-                self._record_progress(now, is_step=True, should_arm=self._was_timed_by_collectives)
+            self._on_collective(report.pid)
         else:
-            self._on_trainer_report(report, report.state, now)
+            self._on_trainer_report(report, report.state, self._now)
+
+    def _on_left_behind(self) -> None:
+        # Workers that all wait for peers are not stuck in the script.
+        self._is_left_behind = not self._watchdog.is_waiting
+        # Healing suspends the timeout, but no longer excuses a worker once its peers have moved on.
+        for healer in [progress.pid for progress in self._latest_reports.values() if progress.is_healing]:
+            self._watchdog.step(Signal.RESUME, self._now, healer)
+
+    def _on_collective(self, pid: int) -> None:
+        self._collective_pids.add(pid)
+        self._movement.add_collective(self._now)
+        if not self._reporting_pids:
+            self._was_timed_by_collectives = not self._expects_reports
+            self._record_progress(self._now, is_step=True, should_arm=self._was_timed_by_collectives)
 
     def _on_trainer_report(self, report: Report, state: Signal, now: float) -> None:
+        """Apply a worker's full status: its timeouts, its progress, and whether it waits.
+
+        ``state`` is ``PAUSE``, ``WAIT``, ``RESUME`` (running), or ``LEAVE`` (running, and reports no waits).
+        """
         self._limit.set_timeout(report.pid, report.hang_timeout_s)
         if report.step is not None:
             if not self.steps.last:
@@ -199,7 +249,7 @@ class HangDetector:
             self._limit.step_completed(report.step, now)
         # Only a ``Manager`` sends this timeout.
         if report.restart_timeout_s is not None:
-            self._restart_after_s = report.restart_timeout_s
+            self._left_behind_timeout_s = report.restart_timeout_s
             self._has_manager = True
             if not self._expects_reports:  # earlier collectives were part of startup, not training
                 self._expects_reports = True
@@ -207,22 +257,22 @@ class HangDetector:
                 self._was_timed_by_collectives = False
                 self._disarm("the timeout starts at the first step")
         if report.step is not None or report.progress:
-            self._reporters.add(report.pid)
+            self._reporting_pids.add(report.pid)
             self._expects_reports = True
             is_step = report.step is None or self.steps.report(report.pid, report.step)
             self._record_progress(now, is_step=is_step, should_arm=True)
         elif report.is_done:
             self._disarm("training has ended")
-        elif not (report.is_state or report.waiting):
+        elif not (report.is_state or report.waiting):  # ``is_state`` only updates the pause or wait
             self._record_progress(now, is_step=False, should_arm=False)
-        self._latest[report.pid] = report
+        self._latest_reports[report.pid] = report
         if report.is_resuming and self.startup_limit_s and not self.is_enforced:
-            state = Signal.LEAVE  # the startup limit includes the time that loading may take
+            state = Signal.LEAVE  # ignore the pause for loading, which the startup limit allows for
         if not (report.is_healing and self._is_left_behind):
             self._watchdog.step(state, now, report.pid)
         if report.step is not None or self._watchdog.is_waiting:
             self._is_left_behind = False
-            self._has_warned = False
+            self._has_warned_left_behind = False
 
     def timer_set(self, pid: int) -> None:
         """Record that a worker has set a torchelastic watchdog timer, which counts as progress."""
@@ -242,146 +292,116 @@ class HangDetector:
         # Enable suspension detection. ``poll`` runs periodically, so a long gap between calls means that
         # the agent itself was suspended.
         self._suspensions.threshold_s = max(0.25, 4 * self.interval_s)
-        for pid in {*self._latest, *self._in_groups}:
+        for pid in {*self._latest_reports, *self._collective_pids}:
             if (letter := state_of(pid)) == "X":
-                self._latest.pop(pid, None)
+                self._latest_reports.pop(pid, None)
                 self._limit.set_timeout(pid, 0.0)
                 self._watchdog.step(Signal.LEAVE, now, pid)
                 self._stop_tracking_collectives(pid, "the processes that ran collectives have exited")
-            elif letter == "T" and (last := self._latest.get(pid)) and (last.paused or last.waiting):
+            elif letter == "T" and (last := self._latest_reports.get(pid)) and (last.paused or last.waiting):
                 self._watchdog.step(Signal.RESUME, now, pid)
-
-    def local_idle_s(self) -> tuple[float, bool]:
-        """Return this node's idle time, and whether to request the idle times of the other nodes.
-
-        Hang detection uses the minimum idle time across all nodes. The other nodes' times are requested if
-        this node's time is finite and exceeds a quarter of the timeout. This node's idle time is:
-
-        - Infinity if all local workers are waiting for peers, so that the other nodes determine the minimum.
-        - 0 if a worker has explicitly paused the timeout.
-        - In all other cases, the time since any local worker last made progress.
-        """
-        idle_s = self._watchdog.idle_s(self._now)
-        timeout_s = min(self._timeout_s(), self._still_limit_s() or inf)
-        return inf if self._watchdog.is_waiting else idle_s, idle_s > timeout_s / 4
-
-    def local_still_s(self) -> float:
-        """Return how long this node's workers have stood still, or 0 if that must not cause a restart."""
-        if not self._still_limit_s() or self.restart_obstacle:
-            return 0.0
-        now = self._now
-        return inf if self._watchdog.is_waiting else min(self._watchdog.idle_s(now), now - self._moved_at)
-
-    def update_global_still_s(self, still_s: float) -> None:
-        """Record the minimum of ``local_still_s`` across all nodes."""
-        self._others_moved_at = max(self._others_moved_at, self._now - still_s)
-
-    @property
-    def startup_limit_s(self) -> float:
-        """How long restarted workers may stand still before they report their timeout, or 0."""
-        return self._limit.startup_limit_s
-
-    def adopt_startup_limit(self, limit_s: float) -> None:
-        self._limit.adopt_startup_limit(limit_s)
-
-    def world_status(self) -> WorldStatus:
-        if self._has_manager or not self._limit.limit_s:
-            return WorldStatus()
-        quiet_s = min(self._watchdog.idle_s(self._now), self._now - self._active_at)
-        return WorldStatus(
-            self.last_step, self._pace.step_s or 0.0, 0.0 if self.restart_obstacle else quiet_s
-        )
 
     def wants_positions(self) -> bool:
         """Return whether the workers have been idle for so long that their stacks should be sampled."""
         idle_s = self._watchdog.idle_s(self._now)
-        if self._is_left_behind and 0 < self._restart_after_s / 4 < idle_s:
+        if self._is_left_behind and 0 < self._left_behind_timeout_s / 4 < idle_s:
             return True
         if 0 < self._still_limit_s() / 4 < idle_s:
             return not self.restart_obstacle
-        self._positions = None
-        self._activity = None
+        self._movement.forget_sample()
         return False
 
     def on_positions(self, positions: object) -> None:
-        """Record a sample of the stacks. None means that they are unknown, so the workers may be moving."""
-        values = [*positions.values()] if isinstance(positions, dict) else []
-        self._activity = next((activity for activity in Activity if activity in values), None)
-        if self._activity or positions is None or self._positions not in (None, positions):
-            self._moved_at = self._now
-        if self._activity is Activity.CHILD_PROCESS:
-            self._child_seen_at = self._now
-        self._positions = positions
+        """Record a sample, which maps each PID to its stack, or to the ``Activity`` that keeps it there.
 
-    def update_global_idle_s(self, idle_s: float) -> None:
-        """Record the minimum idle time across all nodes, so that progress on any node counts."""
-        self._other_nodes.step(Signal.PROGRESS, self._now - idle_s)
+        None means that the stacks are unknown, so the workers may be moving.
+        """
+        self._movement.add_sample(positions, self._now)
 
     def check(self, reports_collectives: Callable[[int], bool] = lambda pid: True) -> ProgressAlert | None:
         """Return an alert if the workers stall: once shortly before the timeout, and once on expiry.
 
         ``reports_collectives`` returns whether the process with a given PID still reports its collectives.
         """
-        now = self._now
-        alert = self._alert
-        idle_s = self._idle_s(now)
-        timeout_s = self._timeout_s()
-        no_restart_reason = self._no_restart_reason()
-        # First choose the timeout. If the progress timeout would only warn, the one for a replica that is
-        # left behind applies, or else the limit on standing still.
-        if self._is_left_behind and no_restart_reason and self._restart_after_s:
-            # Time spent waiting for a child process does not count, because the child may be working.
-            with_child_s = max(0.0, idle_s - (now - self._child_seen_at))
-            timeout_s = self._restart_after_s + with_child_s
-            no_restart_reason = ""
-        restart_in_s = None
-        if (limit_s := self._still_limit_s()) and idle_s > min(timeout_s, limit_s) / 4:
-            # Warn halfway to the limit at the latest, because the restart must follow a warning.
-            timeout_s = min(timeout_s, limit_s / 2)
-            obstacle = self.restart_obstacle
-            still_s = min(idle_s, now - max(self._moved_at, self._others_moved_at))
-            self._limit.observe(still_s)
-            no_restart_reason = obstacle or no_restart_reason
-            restart_in_s = None if obstacle else max(0.0, limit_s - still_s)
-        # The last stage: the restart that a warning has announced is due.
-        if alert and alert.restart_in_s is not None and restart_in_s == 0:
-            self._alert = ProgressAlert(self.describe(idle_s))
-            return self._alert
-        expects_progress = self._watchdog.is_armed or self._expects_reports or self._steps_in_round > 0
-        # Being left behind gets one immediate warning, which is not a stage of the alert.
-        if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
-            self._has_warned = True
-            self._alert = None
-            because = no_restart_reason or f"it has {timeout_s - idle_s:.0f} s left to return"
+        idle_s = self._idle_s(self._now)
+        timeout = self._choose_timeout(idle_s)
+        if self._stage is _Stage.RESTART_ANNOUNCED and timeout.restart_in_s == 0:
+            self._stage = _Stage.DONE
+            return ProgressAlert(self.describe(idle_s))
+        # Being left behind gets one immediate warning, after which the stages begin again.
+        if (
+            self._is_left_behind
+            and not self._has_warned_left_behind
+            and self.interval_s < idle_s < timeout.seconds
+        ):
+            self._has_warned_left_behind = True
+            self._stage = _Stage.NO_ALERT
+            because = timeout.why_only_warn or f"it has {timeout.seconds - idle_s:.0f} s left to return"
             return ProgressAlert(self.describe(idle_s), is_early=False, no_restart_reason=because)
-        if idle_s < STACK_DUMP_FRACTION * timeout_s:
-            self._alert = None
+        if idle_s < STACK_DUMP_FRACTION * timeout.seconds:
+            self._stage = _Stage.NO_ALERT
             return None
-        if alert is None:
-            self._alert = ProgressAlert("", is_early=True, expects_progress=expects_progress)
-            return self._alert
-        # The second stage. Restarted workers are armed before their first step, so add time for startup.
+        if self._stage is _Stage.NO_ALERT:
+            self._stage = _Stage.STACKS_REQUESTED
+            return ProgressAlert("", is_early=True, expects_progress=self._expects_progress())
+        if self._stage is _Stage.STACKS_REQUESTED:
+            return self._expire_if_due(timeout, idle_s, reports_collectives)
+        return None
+
+    def _choose_timeout(self, idle_s: float) -> _Timeout:
+        """Return the progress timeout, unless that would only warn and another limit applies."""
+        now = self._now
+        timeout = _Timeout(self._timeout_s(), self._why_only_warn())
+        if self._is_left_behind and timeout.why_only_warn and self._left_behind_timeout_s:
+            # Time spent waiting for a child process does not count, because the child may be working.
+            with_child_s = max(0.0, idle_s - (now - self._movement.child_seen_at))
+            timeout = _Timeout(self._left_behind_timeout_s + with_child_s, why_only_warn="")
+        if (limit_s := self._still_limit_s()) and idle_s > min(timeout.seconds, limit_s) / 4:
+            still_s = min(idle_s, self._movement.still_s(now))
+            self._limit.observe(still_s)
+            return _Timeout(
+                # Warn halfway to the limit at the latest, because the restart must follow a warning.
+                seconds=min(timeout.seconds, limit_s / 2),
+                why_only_warn=self.restart_obstacle or timeout.why_only_warn,
+                restart_in_s=None if self.restart_obstacle else max(0.0, limit_s - still_s),
+            )
+        return timeout
+
+    def _expire_if_due(
+        self, timeout: _Timeout, idle_s: float, reports_collectives: Callable[[int], bool]
+    ) -> ProgressAlert | None:
+        """Return the timeout's warning or restart, once it has expired."""
+        # Restarted workers are armed before their first step, so add time for startup.
         is_restarting = self._is_starting and self._watchdog.is_armed
         startup_allowance_s = GAP_FACTOR * self._startup_s if is_restarting else 0.0
-        if not alert.is_early or idle_s < timeout_s + startup_allowance_s:
+        if idle_s < timeout.seconds + startup_allowance_s:
             return None
-        why = self.describe(idle_s)
+        alert = ProgressAlert(
+            self.describe(idle_s),
+            no_restart_reason=timeout.why_only_warn,
+            expects_progress=self._expects_progress(),
+            restart_in_s=timeout.restart_in_s,
+            activity=self._movement.activity,
+        )
         # Missing reports are no evidence of a hang if a worker has stopped reporting its collectives.
-        for pid in [pid for pid in self._in_groups if not reports_collectives(pid)]:
+        for pid in [pid for pid in self._collective_pids if not reports_collectives(pid)]:
             self._stop_tracking_collectives(
                 pid, "the workers no longer run the hook that reports their collectives"
             )
-            no_restart_reason = no_restart_reason if self._expects_reports else self._no_restart_reason()
+            if not self._expects_reports:
+                alert = alert._replace(no_restart_reason=self._why_only_warn())
         # Allow more time after the restart, in case the workers were slow rather than hung.
+        will_restart = not alert.no_restart_reason
         if is_restarting:
-            self._startup_s = max(self._startup_s, now - self._began_at)
-        elif not no_restart_reason:
+            self._startup_s = max(self._startup_s, self._now - self._began_at)
+        elif will_restart:
             self._timed_out_step = self._current_step()
             self._retry_timeout_s = GAP_FACTOR * idle_s
-        self._alert = ProgressAlert(
-            why, False, no_restart_reason, expects_progress, restart_in_s, self._activity
-        )
-        return self._alert
+        self._stage = _Stage.DONE if alert.restart_in_s is None else _Stage.RESTART_ANNOUNCED
+        return alert
+
+    def _expects_progress(self) -> bool:
+        return self._watchdog.is_armed or self._expects_reports or self._steps_in_round > 0
 
     def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> int:
         """Prepare for new workers. Return the number of consecutive restarts that reached no new step.
@@ -393,7 +413,7 @@ class HangDetector:
         """
         count = self.steps.end_round(restart_count, ranks)
         # A script may report on some ranks only, and this node may get other ranks in the new round.
-        self._reporting_ranks |= {ranks[pid] for pid in self._reporters if pid in ranks}
+        self._reporting_ranks |= {ranks[pid] for pid in self._reporting_pids if pid in ranks}
         self._begin(self._now, expects_reports=not self._reporting_ranks.isdisjoint(next_ranks))
         return count
 
@@ -407,14 +427,14 @@ class HangDetector:
         self._watchdog.step(Signal.ARM if should_arm else Signal.PROGRESS, now)
         if is_step:
             self._steps_in_round += 1
-        self._alert = None
+        self._stage = _Stage.NO_ALERT
         if should_arm and self._current_step() > self._timed_out_step:
             self._retry_timeout_s = 0.0
 
     def _stop_tracking_collectives(self, pid: int, why: str) -> None:
-        if self._in_groups == {pid} and not self._expects_reports:
+        if self._collective_pids == {pid} and not self._expects_reports:
             self._disarm(why)
-        self._in_groups.discard(pid)
+        self._collective_pids.discard(pid)
 
     def _disarm(self, why: str) -> None:
         self._unarmed_reason = why
@@ -436,14 +456,16 @@ class HangDetector:
         Return 0 if the workers are not training, or if another timeout restarts them.
         """
         if self._is_left_behind:
-            # The timeout for that case does not act if it had expired before the replica was left behind.
-            is_announced = self._alert is not None and self._alert.restart_in_s is not None
-            if not is_announced or self._idle_s(self._now) < self._restart_after_s:
+            # The Manager's timeout normally restarts such a replica. But if the replica is left behind only
+            # after the warning, and that timeout has already passed, the stages do not begin again. Only the
+            # announced restart can then end the hang.
+            is_announced = self._stage is _Stage.RESTART_ANNOUNCED
+            if not is_announced or self._idle_s(self._now) < self._left_behind_timeout_s:
                 return 0.0
-        applies = (self._watchdog.is_armed or self.startup_limit_s) and self._no_restart_reason()
+        applies = (self._watchdog.is_armed or self.startup_limit_s) and self._why_only_warn()
         return self._limit.limit_s if applies else 0.0
 
-    def _no_restart_reason(self) -> str:
+    def _why_only_warn(self) -> str:
         """Return why an expired progress timeout only warns, or an empty string if it restarts."""
         if not self.is_enforced:
             return "--progress-timeout is not set"
@@ -467,3 +489,54 @@ class HangDetector:
         else:
             text = f"no step or collective for {idle_s:.0f} s after the workers started"
         return f"this replica was left behind; {text}" if self._is_left_behind else text
+
+    # --- the exchange with other nodes, whose progress also counts
+
+    def local_idle_s(self) -> tuple[float, bool]:
+        """Return this node's idle time, and whether to request the idle times of the other nodes.
+
+        Hang detection uses the minimum idle time across all nodes. The other nodes' times are requested if
+        this node's time is finite and exceeds a quarter of the timeout. This node's idle time is:
+
+        - Infinity if all local workers are waiting for peers, so that the other nodes determine the minimum.
+        - 0 if a worker has explicitly paused the timeout.
+        - In all other cases, the time since any local worker last made progress.
+        """
+        idle_s = self._watchdog.idle_s(self._now)
+        timeout_s = min(self._timeout_s(), self._still_limit_s() or inf)
+        return inf if self._watchdog.is_waiting else idle_s, idle_s > timeout_s / 4
+
+    def local_still_s(self) -> float:
+        """Return how long this node's workers have stood still, or 0 if that must not cause a restart."""
+        if not self._still_limit_s() or self.restart_obstacle:
+            return 0.0
+        now = self._now
+        return (
+            inf
+            if self._watchdog.is_waiting
+            else min(self._watchdog.idle_s(now), now - self._movement.local_at)
+        )
+
+    def update_global_still_s(self, still_s: float) -> None:
+        """Record the minimum of ``local_still_s`` across all nodes."""
+        self._movement.any_node_at = max(self._movement.any_node_at, self._now - still_s)
+
+    @property
+    def startup_limit_s(self) -> float:
+        """How long restarted workers may stand still before they report their timeout, or 0."""
+        return self._limit.startup_limit_s
+
+    def adopt_startup_limit(self, limit_s: float) -> None:
+        self._limit.adopt_startup_limit(limit_s)
+
+    def world_status(self) -> WorldStatus:
+        if self._has_manager or not self._limit.limit_s:
+            return WorldStatus()
+        quiet_s = min(self._watchdog.idle_s(self._now), self._now - self._movement.collective_at)
+        return WorldStatus(
+            self.last_step, self._pace.step_s or 0.0, 0.0 if self.restart_obstacle else quiet_s
+        )
+
+    def update_global_idle_s(self, idle_s: float) -> None:
+        """Record the minimum idle time across all nodes, so that progress on any node counts."""
+        self._other_nodes.step(Signal.PROGRESS, self._now - idle_s)

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from procguard.agent.hangs.collector import OTHER_NODES_TIMEOUT_S, Collector, ExchangeFn
 from procguard.agent.hangs.deadlocks import Deadlock
 from procguard.agent.hangs.detector import ProgressAlert
-from procguard.agent.hangs.evidence import BrokenLinks
+from procguard.agent.hangs.evidence import BrokenLinks, RankState
 from procguard.agent.hangs.liveness import Hang, SharedDetector, stacks_of
 from procguard.agent.hangs.positions import positions
 from procguard.agent.hangs.wording import grouped_stacks
@@ -76,7 +76,7 @@ class Investigator:
         self._has_failed = False
         self._stall_diagnosis: Future[None] | None = None
         self._previous_cause: Future[None] | None = None
-        self._had_culprit = True
+        self._was_unexplained = False
         self.previous_summary = ""
         """The cause of the previous round's failure, once it is known."""
         self._sampling: Future[None] | None = None
@@ -146,12 +146,15 @@ class Investigator:
         return self._collector.secondary_ranks if self._collector else set()
 
     def lacks_culprit(self) -> bool:
-        """Return whether neither of the last two rounds blames a rank. Thread-safe between rounds."""
+        """Return whether neither of the last two rounds blames a rank. Thread-safe between rounds.
+
+        Repeated failures without a culprit suggest a bad link, so ``NodeChecks`` then tests the network.
+        """
         earlier = self._previous_cause
         collector = self._collector
         if not (earlier and collector and futures.wait([earlier], OTHER_NODES_TIMEOUT_S).done):
             return False
-        if self._had_culprit:
+        if not self._was_unexplained:
             return False
         return not collector.diagnose(should_stop_waiting=lambda: self._is_closed).culprits
 
@@ -163,8 +166,8 @@ class Investigator:
         """Diagnose the last round. With ``wait``, give the other nodes time to send their final evidence."""
         if self._collector is None:
             return Diagnosis()
-        is_by_workers = self._has_failed or self._collector.has_succeeded
-        return self._record_unless_crash(self._collector.diagnose(wait=wait and is_by_workers))
+        have_workers_ended_round = self._has_failed or self._collector.has_succeeded
+        return self._record_unless_crash(self._collector.diagnose(wait=wait and have_workers_ended_round))
 
     def close(self) -> None:
         self._is_closed = True
@@ -173,48 +176,58 @@ class Investigator:
     def _sample(self, pids: Mapping[int, int]) -> None:
         with self._hangs as detector:
             is_on_trial = detector.is_on_trial
-        # A warm worker may poll for something that the fork has lost. A cold retry loses no step.
+        # A polling loop normally counts as movement. But a worker that was forked from the standby, and has
+        # completed no step (``is_on_trial``), may poll for something that the fork has lost. Restarting it
+        # in a new process loses no step, so ignore its wakeups.
         found = positions(self._hook, pids, counts_wakeups=not is_on_trial)
         with self._hangs as detector:
             detector.on_positions(found)
 
     def _diagnose_stall(self, collector: Collector, alert: ProgressAlert, pids: Mapping[int, int]) -> None:
+        will_restart = not (alert.is_early or alert.no_restart_reason)
         # The signal for a stack dump can crash a busy worker, so risk that only if a restart follows anyway.
-        states = collector.capture(pids, dump_busy_stacks=not (alert.is_early or alert.no_restart_reason))
+        states = collector.capture(pids, dump_busy_stacks=will_restart)
         collector.publish_states()
-        # A restart may follow, so pass the stacks to the agent now. ``is_report_only`` stops no worker.
-        if alert.is_early and alert.expects_progress and self._hangs.is_enforced:
-            for local_rank, pid in pids.items():
-                threads = stacks_of(pid, may_use_console=not states[local_rank].stack)
-                stacks = f"{grouped_stacks([states[local_rank]])}\n\n{threads}".lstrip()
-                self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
+        has_progress_timeout = self._hangs.is_enforced
+        if alert.is_early and alert.expects_progress and has_progress_timeout:
+            self._post_stacks(states, pids)
         if alert.is_early or not pids:
             return
         diagnosis = collector.diagnose(
             should_stop_waiting=lambda: self._is_closed or collector is not self._collector
         )
-        if not alert.no_restart_reason:
+        if will_restart:
             self._post(Stall(collector.round, f"hung: {alert.why}", diagnosis))
             return
         is_waiting = any(state.is_waiting for state in states.values())
-        # Do not warn about a script that may simply have no steps or collectives.
-        if alert.expects_progress or self._hangs.is_enforced or is_waiting:
-            cause = f": {diagnosis.summary}" if diagnosis.summary else ""
-            plan = f"Not restarting, because {alert.no_restart_reason}"
-            if alert.activity is not None:
-                plan = (
-                    f"Not restarting while {alert.activity.value}; --progress-timeout restarts busy workers "
-                    "too. Wrap long operations in pause_progress()"
-                )
-            elif alert.restart_in_s is not None:
-                plan = (
-                    f"Restarting from the last snapshot in {alert.restart_in_s:.0f} s, unless the workers' "
-                    "stacks move; --progress-timeout or PROCGUARD_TIMEOUT_SEC shortens the wait. "
-                    "Wrap long operations in pause_progress()"
-                )
-            text = f"Possible hang ({alert.why}){cause}. {plan}."
-            _log.warning("%s", f"{text}\n{diagnosis.details}".rstrip())
-            self._record_unless_crash(diagnosis)
+        # Without ``expects_progress``, the script may simply have no steps or collectives.
+        if alert.expects_progress or has_progress_timeout or is_waiting:
+            self._warn(alert, diagnosis)
+
+    def _post_stacks(self, states: Mapping[int, RankState], pids: Mapping[int, int]) -> None:
+        """Have the agent save the stacks now, before any node's timeout kills its workers."""
+        for local_rank, pid in pids.items():
+            threads = stacks_of(pid, may_use_console=not states[local_rank].stack)
+            stacks = f"{grouped_stacks([states[local_rank]])}\n\n{threads}".lstrip()
+            self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
+
+    def _warn(self, alert: ProgressAlert, diagnosis: Diagnosis) -> None:
+        cause = f": {diagnosis.summary}" if diagnosis.summary else ""
+        plan = f"Not restarting, because {alert.no_restart_reason}"
+        if alert.activity is not None:
+            plan = (
+                f"Not restarting while {alert.activity.value}; --progress-timeout restarts busy workers "
+                "too. Wrap long operations in pause_progress()"
+            )
+        elif alert.restart_in_s is not None:
+            plan = (
+                f"Restarting from the last snapshot in {alert.restart_in_s:.0f} s, unless the workers' "
+                "stacks move; --progress-timeout or PROCGUARD_TIMEOUT_SEC shortens the wait. "
+                "Wrap long operations in pause_progress()"
+            )
+        text = f"Possible hang ({alert.why}){cause}. {plan}."
+        _log.warning("%s", f"{text}\n{diagnosis.details}".rstrip())
+        self._record_unless_crash(diagnosis)
 
     def _log_cause(self, collector: Collector) -> None:
         diagnosis = collector.diagnose(should_stop_waiting=lambda: self._is_closed)
@@ -222,7 +235,7 @@ class Investigator:
             self._write(diagnosis, collector)
         self._post(diagnosis)
         self.previous_summary = diagnosis.summary
-        self._had_culprit = bool(diagnosis.culprits or diagnosis.hosts)
+        self._was_unexplained = not (diagnosis.culprits or diagnosis.hosts)
 
     def _record_unless_crash(self, diagnosis: Diagnosis) -> Diagnosis:
         # A worker crash is already recorded in its own event and error file.

@@ -17,6 +17,7 @@ import re
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -84,51 +85,74 @@ def final_state(
     hook: WorkerHook, local_rank: int, last_state: RankState, *, may_have_crashed: bool = False
 ) -> RankState:
     """Return the state that the worker saved when it exited or crashed, falling back to ``last_state``."""
-    for path in list(hook.sockets_by_pid(local_rank).values())[:1]:
-        last_state = _load_saved_state(path, last_state) or last_state
-        with suppress(OSError):
-            _, fatal, text = (
-                path.with_suffix(".stacks").read_text(errors="replace").rpartition("Fatal Python")
-            )
-            if fatal and may_have_crashed and not (last_state.error or last_state.exit_call):
-                # The dump marks the thread that has crashed, unless that is a native thread, such as Gloo's.
-                _, current, rest = text.partition("Current thread")
-                threads = list(stacks.parse_dump(current + rest or text).values()) or [[]]
-                return replace(
-                    last_state,
-                    stack=_frames(threads[0] if current else threads[-1]),
-                    helpers=(),
-                    caught=last_state.caught if last_state.is_exiting else None,
-                    aborted_in_background=text.startswith(" error: Aborted") and not current,
-                )
-    return last_state
+    path = next(iter(hook.sockets_by_pid(local_rank).values()), None)
+    if path is None:
+        return last_state
+    state = _load_saved_state(path, last_state) or last_state
+    with suppress(OSError):
+        _, fatal, dump = path.with_suffix(".stacks").read_text(errors="replace").rpartition("Fatal Python")
+        if fatal and may_have_crashed and not (state.error or state.exit_call):
+            return _with_crash(state, dump)
+    return state
+
+
+def _with_crash(state: RankState, dump: str) -> RankState:
+    """Add the stack of a crash. ``dump`` is what follows "Fatal Python" in ``faulthandler``'s output::
+
+        Fatal Python error: Aborted
+
+        Current thread 0x7f01 (most recent call first):
+          File "train.py", line 12 in <module>
+
+    No thread is "Current" if a native one, such as Gloo's, has crashed. The main thread's stack is then used.
+    """
+    _, current, rest = dump.partition("Current thread")
+    threads = list(stacks.parse_dump(current + rest if current else dump).values()) or [[]]
+    return replace(
+        state,
+        stack=_frames(threads[0] if current else threads[-1]),
+        helpers=(),
+        # The crash explains the failure, unless the script was already exiting, perhaps over that exception.
+        caught=state.caught if state.is_exiting else None,
+        aborted_in_background=dump.startswith(" error: Aborted") and not current,
+    )
 
 
 def parse(answer: dict[str, Any], base_state: RankState) -> RankState:
     """Convert the hook's JSON report to a ``RankState``, taking the rank and host from ``base_state``.
 
-    An exception comes as a chain of causes, oldest first. Its ``when`` is "uncaught", "now" (being handled),
-    or "recently" or "earlier" (logged). An uncaught exception, or a communication error that has stopped the
-    rank, becomes the state's ``error``. Any other exception becomes ``caught``.
+    The report has the fields of ``RankState``, except that an exception comes with its causes, oldest first::
+
+        "exception": {"when": "uncaught", "chain": [{"error": "KeyError: 'x'", "stack": [...]}, ...]}
+
+    ``when`` can also be "now" (being handled), or "recently" or "earlier" (logged).
     """
+    # Undecodable file names contain lone surrogates, which cannot be sent. Turn them into literal text.
     fields = json.loads(printable(json.dumps(answer, ensure_ascii=False)).replace("\\udc", "\\\\udc"))
     if exception := fields.pop("exception", None):
-        chain = list(_with_remote_frames(exception.pop("chain")))
-        when = exception["when"]
-        has_stopped = when in ("now", "uncaught") or (when == "recently" and fields.get("is_exiting"))
-        lost = next((at for at, link in enumerate(chain) if is_communication_error(link["error"])), None)
-        if lost is not None:  # exceptions raised after a communication error are only side effects
-            # ``has_left`` means that the rank has called ``destroy_process_group()``.
-            if has_stopped or (when == "recently" and fields.get("has_left")):
-                fields.update(chain[lost], helpers=())
-            chain = chain[:lost]
-            when = "now" if when == "uncaught" else when
-        elif when == "uncaught" and chain:
-            fields.update(chain[-1])
-            chain = []
-        if errors := [link for link in chain if not link["error"].startswith("SystemExit:")] or chain:
-            fields["caught"] = {**exception, **errors[-1], "when": when}
+        # ``has_left`` means that the rank has called ``destroy_process_group()``.
+        is_leaving = bool(fields.get("is_exiting") or fields.get("has_left"))
+        fields.update(_exception_fields(exception, is_leaving=is_leaving))
     return msgspec.convert({**fields, "rank": base_state.rank, "host": base_state.host}, resolved(RankState))
+
+
+def _exception_fields(exception: dict[str, Any], *, is_leaving: bool) -> dict[str, Any]:
+    """Return ``error`` and ``stack`` for an exception that stopped the rank, and ``caught`` for another."""
+    chain = list(_with_remote_frames(exception.pop("chain")))
+    when = exception["when"]
+    handled = list(takewhile(lambda link: not is_communication_error(link["error"]), chain))
+    fields: dict[str, Any] = {}
+    if len(handled) < len(chain):
+        communication_error = chain[len(handled)]  # later exceptions are only its side effects
+        if when in ("now", "uncaught") or (when == "recently" and is_leaving):
+            fields = {**communication_error, "helpers": ()}
+        if when == "uncaught":  # the earlier ones were being handled, as by a barrier in an ``except`` block
+            when = "now"
+    elif when == "uncaught" and chain:
+        return chain[-1]
+    if errors := [link for link in handled if not link["error"].startswith("SystemExit:")] or handled:
+        fields["caught"] = {**exception, **errors[-1], "when": when}
+    return fields
 
 
 def _with_remote_frames(chain: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
@@ -158,8 +182,6 @@ def _examine(pid: int, path: Path, empty_state: RankState, dump_busy_stacks: boo
     """Return the state of one process, or None if it has exited."""
     if (stat := proc.find_stat(pid)) is None or stat.ended:
         return None
-    file = path.with_suffix(".stacks")
-    threads = {}
     # Do not query a process that has saved its final state: the hook's thread may already have exited.
     if state := _load_saved_state(path, empty_state):
         with suppress(OSError):
@@ -167,8 +189,18 @@ def _examine(pid: int, path: Path, empty_state: RankState, dump_busy_stacks: boo
                 not state.error and time.time() > path.with_suffix(".json").stat().st_mtime + EXIT_GRACE_S
             )
             if is_stuck and (dump_busy_stacks or stat.state_code == "S"):
-                return replace(state, stack=_main_stack(_dump(pid, file)))
+                return replace(state, stack=_main_stack(_dump(pid, path.with_suffix(".stacks"))))
         return state
+    return _query_or_dump(pid, path, stat.state_code, empty_state, dump_busy_stacks)
+
+
+def _query_or_dump(
+    pid: int, path: Path, state_code: str, empty_state: RankState, dump_busy_stacks: bool
+) -> RankState | None:
+    """Query the hook of a running process. If it does not answer, dump the stacks where that is safe."""
+    file = path.with_suffix(".stacks")
+    # The hook has saved its own thread's IDs, and where to find the GIL in the process's memory.
+    threads = {}
     with suppress(OSError, ValueError):
         threads = json.loads(path.with_suffix(".threads").read_bytes())
     # If this is unchanged after the timeout, one call has held the GIL throughout. No Python frame is
@@ -178,8 +210,8 @@ def _examine(pid: int, path: Path, empty_state: RankState, dump_busy_stacks: boo
         state = parse(query_hook(path, "state", ANSWER_TIMEOUT_S), empty_state)
     except (TimeoutError, BlockingIOError):
         holder = gil.holder(pid, threads.get("gil"))
-        state = replace(empty_state, condition=_PROC_STATE_TEXT.get(stat.state_code, "is unresponsive"))
-        if stat.state_code in "Tt" or not (dump_busy_stacks or (holder and holder == before)):
+        state = replace(empty_state, condition=_PROC_STATE_TEXT.get(state_code, "is unresponsive"))
+        if state_code in "Tt" or not (dump_busy_stacks or (holder and holder == before)):
             return state
         # The "monitor" is the hook's own thread. Signaling it leaves the script's threads undisturbed.
         dumped = _dump(threads.get("monitor_task", pid), file)
@@ -198,7 +230,7 @@ def _with_dump(state: RankState, dumped: dict[int, Stack], gil_holder: int) -> R
         Helper(
             "thread that holds the GIL" if thread == gil_holder else f"thread {thread}",
             stack,
-            thread == gil_holder,
+            is_blocking=thread == gil_holder,
         )
         for thread, stack in list(dumped.items())[:-1]
         if thread == gil_holder or has_user_code(stack)
@@ -219,7 +251,9 @@ def _busy_children(pid: int, file: Path, dump_busy_stacks: bool) -> Iterator[Hel
             continue
         if stat.state_code in _PROC_STATE_TEXT or not (dump_busy_stacks or stat.state_code == "S"):
             yield Helper(
-                f"child process {child} {_PROC_STATE_TEXT.get(stat.state_code, 'is running')}", (), True
+                f"child process {child} {_PROC_STATE_TEXT.get(stat.state_code, 'is running')}",
+                (),
+                is_blocking=True,
             )
             continue
         stack = _main_stack(_dump(child, file))
@@ -230,7 +264,9 @@ def _busy_children(pid: int, file: Path, dump_busy_stacks: bool) -> Iterator[Hel
         is_fetching = any(frame.file.endswith(f"{_DATA_LOADER}_utils/fetch.py") for frame in stack)
         if has_user_code(stack) or is_fetching:
             yield Helper(
-                f"{'DataLoader worker' if is_loader else 'child process'} (pid {child})", stack, True
+                f"{'DataLoader worker' if is_loader else 'child process'} (pid {child})",
+                stack,
+                is_blocking=True,
             )
 
 

@@ -1,22 +1,22 @@
 """Identifies the ranks that caused a hang or failure (the culprits) from the states of all ranks. No I/O.
 
-A rank is blamed only if it failed with an error of its own, called a different collective than its peers, is
-still busy after its peers have finished, or never entered an operation in which its peers are blocked (a
-``Blockage``). Waiting or losing a connection is not evidence against a rank. If no rank is blamed, the
-summary names only the ranks that sent no report. An *aborted* rank died of a SIGABRT from a native thread,
-such as Gloo's.
+Suppose that rank 2 of four is stuck in its data loader. Each process group numbers its collectives, so the
+states show that ranks 0, 1 and 3 wait in all_reduce #41, while rank 2's ``last`` number is 40. That is a
+``Blockage``, with three ranks ``present`` and one ``absent``. The three eventually raise timeouts, but
+waiting or losing a connection is never evidence against a rank. ``diagnose`` answers "rank 2 did not enter
+all_reduce #41". ``_find_cause`` lists all explanations in the order in which they are tried.
 
-Of a ``RankState`` (see ``evidence``), ``error`` is the uncaught exception, ``caught`` the last exception that
-the script handled, and ``cause`` that same exception if it plausibly explains the failure. ``lost_peer``
-means that ``error`` is a communication error. A rank has *departed* if it has finished, is exiting, or has
-destroyed its process groups. Each process group numbers its collectives, and ``last`` is a rank's latest
-number.
+Of a ``RankState``, ``error`` is the uncaught exception, ``caught`` the last exception that the script
+handled, and ``cause`` that same exception if it plausibly explains the failure. ``lost_peer`` means that
+``error`` is a communication error. A rank has *departed* if it has finished, is exiting, or has destroyed its
+process groups. An *aborted* rank died of a SIGABRT from a native thread, such as Gloo's.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import msgspec
 
@@ -99,32 +99,32 @@ def _find_cause(states: States, world_size: int, is_stalled: bool) -> Diagnosis:
 def _infer_communication_errors(states: States, world_size: int) -> States:
     """Infer a communication error for each rank that failed while waiting for an absent peer.
 
-    Such a rank must not be blamed, even if its script swallowed the real error, raised a different one, or
-    enforced its own timeout.
+    For example, rank 1 exits after all_reduce #40. Rank 0's #41 then raises, and its script turns that into
+    ``ValueError("bad batch")``. Rank 0 seems to have an error of its own, but is only a victim.
     """
-    lowest: dict[str, int] = {}
+    entered_by_all: dict[str, int] = {}
+    # The first collective of each process group that a departed rank will never enter.
     abandoned: set[tuple[str, int]] = set()
     for state in states.values():
         for name, group in (state.groups or {}).items():
-            lowest[name] = min(group.last, lowest.get(name, group.last))
+            entered_by_all[name] = min(group.last, entered_by_all.get(name, group.last))
             if state.has_departed and not state.error:
                 abandoned.add((name, group.last + 1))
 
-    def has_failed(name: str, call: Call) -> bool:
-        """A failed Gloo call may still be recorded as pending."""
+    def has_failed_without_peer(name: str, call: Call) -> bool:
+        """A synchronizing call that a peer never entered cannot succeed, so if it has ended, it failed."""
+        # Gloo may still record a failed call as pending.
         has_ended = not call.is_pending or (name, call.number) in abandoned
         return has_ended and call.backend == "gloo" and call.name in SYNCHRONIZING_OPS
 
     def was_blocked(state: RankState) -> bool:
-        """Whether the rank gave up waiting, or its last call is one that the slowest rank never entered.
-
-        A synchronizing call cannot have succeeded without that rank.
-        """
+        if state.by_watchdog and state.is_waiting and not state.cause:  # a timeout thread ended its wait
+            return True
         latest = ((name, call) for name, group in (state.groups or {}).items() for call in group.calls[-1:])
-        return (state.by_watchdog and state.is_waiting and not state.cause) or any(
-            has_failed(name, call) or (call.is_pending and state.mentions_timeout)
+        return any(
+            has_failed_without_peer(name, call) or (call.is_pending and state.mentions_timeout)
             for name, call in latest
-            if call.number == lowest[name] + 1
+            if call.number == entered_by_all[name] + 1
         )
 
     stopped = {rank for rank, state in states.items() if state.error or state.exit or state.has_departed}
@@ -133,7 +133,9 @@ def _infer_communication_errors(states: States, world_size: int) -> States:
         for rank, state in states.items()
         if (state.error or state.is_exiting) and not state.lost_peer and was_blocked(state)
     }
-    is_peer_lost = len(states) < world_size or any(not states[rank].lost_peer for rank in stopped - victims)
+    # If no rank is missing or has stopped for a reason of its own, the absent peer was merely late.
+    stopped_by_themselves = [rank for rank in stopped - victims if not states[rank].lost_peer]
+    is_peer_lost = len(states) < world_size or bool(stopped_by_themselves)
     error = f"DistBackendError: {'lost a peer' if is_peer_lost else 'timed out'}"
     return {
         rank: msgspec.structs.replace(state, error=error) if rank in victims else state
@@ -170,14 +172,40 @@ def _credibility(states: States, ranks: Collection[int], call: Call | None) -> t
     return not has_raised, len(ranks), not (call and call.is_unusual)
 
 
-def _diagnose_mismatch(states: States) -> Diagnosis | None:
-    """Find the first collective in which the ranks of a blocked group made different calls.
+class _Collective(NamedTuple):
+    """What the ranks of one process group have called as their collective with one number."""
 
-    The ranks are grouped by the *variant* that they called. All but the most credible variant are blamed.
-    """
+    number: int
+    group: str
+    calls: dict[int, Call]
+    """By rank."""
+    unrecorded: list[int]
+    """The members that aborted without recording a call, as Gloo does on receiving too much data."""
+
+    def variants(self) -> dict[str, list[int]]:
+        """Group the ranks by a description of their call, which has the shapes if those must be equal."""
+        variants: dict[str, list[int]] = {}
+        for rank, call in self.calls.items():
+            same_shape_ops = GLOO_SAME_SHAPE_OPS if call.backend == "gloo" else SAME_SHAPE_OPS
+            tensors = f" with {call.tensors}" if call.name in same_shape_ops else ""
+            variants.setdefault(f"{call_name(call, self.group)}{tensors}", []).append(rank)
+        return variants
+
+
+def _diagnose_mismatch(states: States) -> Diagnosis | None:
+    """Find the first collective in which the ranks of a blocked process group made different calls."""
+    aborted = [state.rank for state in states.values() if state.aborted_in_background]
+    for collective in _collectives_of_blocked_groups(states, aborted):
+        if len(collective.variants()) > 1:
+            return _blame_minority(states, collective)
+        if (found := _blame_oversized_tensor(states, collective, aborted)) is not None:
+            return found
+    return None
+
+
+def _collectives_of_blocked_groups(states: States, aborted: Sequence[int]) -> Iterator[_Collective]:
     calls: dict[tuple[int, str, tuple[int, ...]], dict[int, Call]] = {}
     members = group_members(states)
-    aborted = [state.rank for state in states.values() if state.aborted_in_background]
     blocked = {name for _, name, _ in blocked_calls(states)}
     # Also check the process groups of aborted ranks, whose peers may not have noticed the abort yet.
     blocked |= {name for name, ranks in members.items() if not set(aborted).isdisjoint(ranks)}
@@ -187,59 +215,71 @@ def _diagnose_mismatch(states: States) -> Diagnosis | None:
                 key = call.number, name, group.members or members[name]
                 calls.setdefault(key, {})[state.rank] = call
     for (number, name, group_ranks), by_rank in sorted(calls.items()):
-        variants: dict[str, list[int]] = {}
-        for rank, call in by_rank.items():
-            same = GLOO_SAME_SHAPE_OPS if call.backend == "gloo" else SAME_SHAPE_OPS
-            tensors = f" with {call.tensors}" if call.name in same else ""
-            variants.setdefault(f"{call_name(call, name)}{tensors}", []).append(rank)
-        # Gloo aborts a rank that receives more data than it expects, and that rank's call goes unrecorded. If
-        # the recorded calls differ only in size, count the aborted ranks as having made the smallest call.
         unrecorded = [rank for rank in aborted if rank in group_ranks and rank not in by_rank]
-        smallest = min(variants, key=lambda text: by_rank[variants[text][0]].size)
-        is_same_operation = len({call.name for call in by_rank.values()}) == 1
-        weights = {
-            text: _credibility(
-                states,
-                ranks + unrecorded if is_same_operation and text == smallest else ranks,
-                by_rank[ranks[0]],
-            )
-            for text, ranks in variants.items()
-        }
-        *others, usual = sorted(variants, key=weights.__getitem__)
-        placed = {
-            variant: variant + at_location(by_rank[ranks[0]].stack or states[ranks[0]].stack)
-            for variant, ranks in variants.items()
-        }
-        called = {
-            variant: f"{ranks_and_host([states[rank] for rank in ranks])} called {placed[variant]}"
-            for variant, ranks in variants.items()
-        }
-        if others and weights[others[-1]] == weights[usual]:
-            return Diagnosis(f"mismatched collectives: {join_truncated(list(placed.values()), ' and ')}")
-        if others:
-            culprits = sorted(rank for text in others for rank in variants[text])
-            wrong_calls = join_truncated([called[variant] for variant in others])
-            summary = f"mismatched collectives: {wrong_calls}, but {called[usual]}"
-            return _blame_exceptions(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # With Gloo, a rank that sends an oversized tensor crashes its peers before they can record the call.
-        # If only one rank recorded this call, and the call is unlike that rank's earlier ones, blame that
-        # rank.
-        rank, *more = variants[usual]
-        call = by_rank[rank]
-        group = (states[rank].groups or {})[name]
-        is_suspect = call.backend == "gloo" and call.name in GLOO_SAME_SHAPE_OPS and call.is_unusual
-        # A gather or broadcast can complete on the sender even though the receiver aborts, so the sender may
-        # already be in its next collective.
-        functions = (frame.function for rank in unrecorded for frame in library_frames(states[rank].stack))
-        may_complete = call.name != "all_reduce" and any(call.name in function for function in functions)
-        later_calls_max = 1 if may_complete else 0
-        if is_suspect and not more and unrecorded and group.last - number <= later_calls_max:
-            consequence = f"unlike its earlier calls, and {describe_ranks(aborted)} aborted"
-            return Diagnosis(f"mismatched collectives: {called[usual]}, {consequence}", (rank,))
-    return None
+        yield _Collective(number, name, by_rank, unrecorded)
+
+
+def _blame_minority(states: States, collective: _Collective) -> Diagnosis:
+    """Blame all but the most credible variant, such as one rank's barrier among three all_reduces."""
+    calls = collective.calls
+    variants = collective.variants()
+    voters = dict(variants)
+    # If the calls differ only in size, the aborted ranks expected less data, so they vote for the smallest.
+    if len({call.name for call in calls.values()}) == 1:
+        smallest = min(variants, key=lambda variant: calls[variants[variant][0]].size)
+        voters[smallest] = variants[smallest] + collective.unrecorded
+    scores = {variant: _credibility(states, ranks, calls[ranks[0]]) for variant, ranks in voters.items()}
+    *losers, winner = sorted(variants, key=scores.__getitem__)
+
+    def with_location(variant: str) -> str:
+        rank = variants[variant][0]
+        return variant + at_location(calls[rank].stack or states[rank].stack)
+
+    def with_callers(variant: str) -> str:
+        return (
+            f"{ranks_and_host([states[rank] for rank in variants[variant]])} called {with_location(variant)}"
+        )
+
+    if scores[losers[-1]] == scores[winner]:  # a tie blames no rank
+        all_calls = join_truncated([with_location(variant) for variant in variants], " and ")
+        return Diagnosis(f"mismatched collectives: {all_calls}")
+    culprits = sorted(rank for variant in losers for rank in variants[variant])
+    wrong_calls = join_truncated([with_callers(variant) for variant in losers])
+    summary = f"mismatched collectives: {wrong_calls}, but {with_callers(winner)}"
+    return _blame_exceptions(states, culprits) or Diagnosis(summary, tuple(culprits))
+
+
+def _blame_oversized_tensor(
+    states: States, collective: _Collective, aborted: Sequence[int]
+) -> Diagnosis | None:
+    """Blame the only rank that has recorded a call, if the call is unlike its earlier ones.
+
+    With Gloo, a rank that sends an oversized tensor crashes its peers before they can record their calls.
+    """
+    if len(collective.calls) > 1 or not collective.unrecorded:
+        return None
+    ((rank, call),) = collective.calls.items()
+    if not (call.backend == "gloo" and call.name in GLOO_SAME_SHAPE_OPS and call.is_unusual):
+        return None
+    # A gather or broadcast can complete on the sender even though the receiver aborts, so the sender may
+    # already be in its next collective.
+    peer_frames = (frame for peer in collective.unrecorded for frame in library_frames(states[peer].stack))
+    may_complete = call.name != "all_reduce" and any(call.name in frame.function for frame in peer_frames)
+    sender = states[rank]
+    later_calls = (sender.groups or {})[collective.group].last - collective.number
+    if later_calls > (1 if may_complete else 0):
+        return None
+    (variant,) = collective.variants()
+    called = f"{ranks_and_host([sender])} called {variant}{at_location(call.stack or sender.stack)}"
+    consequence = f"unlike its earlier calls, and {describe_ranks(aborted)} aborted"
+    return Diagnosis(f"mismatched collectives: {called}, {consequence}", (rank,))
 
 
 def _blame_absent_ranks(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
+    """Blame the ranks that others wait for, unless they are waiting too.
+
+    A blockage without a ``name`` is a send or receive.
+    """
     faults: dict[int, str] = {}
     for blockage in blockages:
         absent = [states[rank] for rank in sorted(blockage.absent) if not states[rank].is_waiting]
@@ -259,10 +299,10 @@ def _is_extra_call(states: States, blockage: Blockage, exited_ranks: Sequence[in
     """Whether the blocked ranks made one call too many, as opposed to ``exited_ranks`` finishing early."""
     if any(states[rank].cause for rank in exited_ranks):
         return False
-    is_unusual = bool(blockage.call and blockage.call.is_unusual) and len(exited_ranks) >= len(
-        blockage.present
-    )
-    return is_unusual or 2 * len(exited_ranks) > len(blockage.members)
+    # The majority is presumably right. If the call is unlike the callers' earlier ones, a tie is enough.
+    has_majority_exited = 2 * len(exited_ranks) > len(blockage.members)
+    is_unusual = bool(blockage.call and blockage.call.is_unusual)
+    return has_majority_exited or (is_unusual and len(exited_ranks) >= len(blockage.present))
 
 
 def _is_unresponsive(state: RankState) -> bool:
@@ -271,33 +311,46 @@ def _is_unresponsive(state: RankState) -> bool:
 
 def _blame_stragglers(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
     """Blame the ranks that are still busy although the others have finished or are waiting."""
-    idle = [state for state in states.values() if not state.is_waiting]
-    running = [state for state in idle if not state.has_succeeded]
-    if len(idle) == len(states):
-        if running and len(states) == 1:
-            return _blame(states, {running[0].rank: "made no progress"})
-        # Prefer to blame ranks that are still working. Blame ranks that are merely exiting as a last resort.
-        last = [state for state in running if state.stack or not state.is_exiting] or running
-        faults = {state.rank: "is still running after the others have finished" for state in last}
-        return _blame(states, faults) if 0 < len(last) < len(states) else None
+    if any(state.is_waiting for state in states.values()):
+        return _blame_by_elimination(states, blockages, is_stalled)
+    # No rank waits. For example, rank 0 hangs in its final upload, and the others have exited.
+    running = [state for state in states.values() if not state.has_succeeded]
+    if running and len(states) == 1:
+        return _blame(states, {running[0].rank: "made no progress"})
+    last = _prefer(running, lambda state: state.stack or not state.is_exiting)
+    faults = {state.rank: "is still running after the others have finished" for state in last}
+    return _blame(states, faults) if 0 < len(last) < len(states) else None
+
+
+def _blame_by_elimination(
+    states: States, blockages: Sequence[Blockage], is_stalled: bool
+) -> Diagnosis | None:
+    """Find the culprit of a wait that names no peer, such as ``store.get()``, among the other ranks."""
+    # A collective or a blockage names its peers, so ``_blame_absent_ranks`` has already judged that wait.
     explained = {rank for blockage in blockages for rank in blockage.present}
     waiting = [
         rank
         for rank, state in states.items()
         if state.is_waiting and not state.has_pending_call and rank not in explained
     ]
+    not_waiting = [state for state in states.values() if not state.is_waiting]
+    running = [state for state in not_waiting if not state.has_succeeded]
     busy = [state for state in running if state.stack or state.condition] if is_stalled else []
-    busy = [state for state in busy if not state.has_departed] or busy
-    suspects = (
-        [state for state in busy if not _is_unresponsive(state)]
-        or busy
-        or [state for state in idle if state.has_departed]
-    )
-    suspects = [state for state in suspects if state.cause] or suspects
-    is_clear = len(suspects) == 1 or (bool(busy) and len({location(state.stack) for state in suspects}) == 1)
-    if not (waiting and is_clear):
+    if busy:
+        suspects = _prefer(busy, lambda state: not state.has_departed)
+        suspects = _prefer(suspects, lambda state: not _is_unresponsive(state))
+    else:
+        suspects = [state for state in not_waiting if state.has_departed]
+    suspects = _prefer(suspects, lambda state: state.cause)
+    are_at_same_line = bool(busy) and len({location(state.stack) for state in suspects}) == 1
+    if not (waiting and (len(suspects) == 1 or are_at_same_line)):
         return None
     return _blame(states, {state.rank: f"is keeping {describe_ranks(waiting)} waiting" for state in suspects})
+
+
+def _prefer(suspects: list[RankState], condition: Callable[[RankState], object]) -> list[RankState]:
+    """Narrow the suspects to those that meet the condition, unless none does."""
+    return [state for state in suspects if condition(state)] or suspects
 
 
 def _blame_exception_handlers(states: States) -> Diagnosis | None:
@@ -326,6 +379,11 @@ def _diagnose_deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnos
     """
 
     def sort_key(blockage: Blockage) -> tuple[int, bool, int, int]:
+        """Among groups of one size, ``new_group()`` calls come first: most callers, then newest.
+
+        All ranks must make those calls, so the few that are absent are at fault. Of other operations, the one
+        with the fewest callers is the likeliest stray call.
+        """
         number = int(blockage.new_group) if blockage.new_group.isdigit() else 0
         callers = -len(blockage.present) if blockage.new_group else len(blockage.present)
         return len(blockage.members), not blockage.new_group, callers, -number
@@ -333,7 +391,7 @@ def _diagnose_deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnos
     blockage = next(
         (blockage for blockage in sorted(blockages, key=sort_key) if is_in_cycle(blockage, blockages)), None
     )
-    if blockage is None or not blockage.name:
+    if blockage is None or not blockage.name:  # in a cycle of sends and receives, any rank may be wrong
         return None
     entered = _credibility(states, blockage.members - blockage.absent, blockage.call)
     skipped = _credibility(states, blockage.absent, None)

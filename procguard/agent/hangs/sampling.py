@@ -18,20 +18,29 @@ from procguard.agent.workers.hook import WorkerHook, query_hook
 from procguard.system import proc
 from procguard.system.network.connections import Connection, connections_of
 
+STOPPED_STATES = "Tt"
+EXITED_STATE = "X"
+"""The letters of process states in ``/proc``."""
+
 
 def sample(
     hook: WorkerHook, local_rank: int, root_pid: int, empty_state: RankState, world_size: int
 ) -> tuple[Sample, list[Connection]]:
-    """Return a worker's sample and its sockets. A worker that does not answer gives an empty sample."""
-    sockets = _live_sockets(hook, local_rank)
+    """Return a worker's current stack and collectives, and its TCP connections if it waits for peers.
+
+    A worker that does not answer gives an empty sample. For one that SIGSTOP has stopped, the sample has its
+    CPU time, which still advances if the process is only being throttled. A stop in a debugger is not a hang,
+    so it is not recorded.
+    """
+    hook_sockets = _live_hook_sockets(hook, local_rank)
     stopped_at_cpu_s = None
     with suppress(OSError, ValueError):
         # A wrapper script may have started several Python processes. Prefer the one that runs collectives.
-        for pid in sockets or [root_pid]:
-            if proc.state_of(pid) in "Tt":
+        for pid in hook_sockets or [root_pid]:
+            if proc.state_of(pid) in STOPPED_STATES:
                 stopped_at_cpu_s = _cpu_s_unless_traced(pid)
-            elif pid in sockets:
-                answer = query_hook(sockets[pid], "sample", ANSWER_TIMEOUT_S)
+            elif pid in hook_sockets:
+                answer = query_hook(hook_sockets[pid], "sample", ANSWER_TIMEOUT_S)
                 state = _without_full_member_lists(parse(answer, empty_state), world_size)
                 if state.groups is not None or state.is_waiting:
                     connections = connections_of(pid) if state.is_waiting else []
@@ -44,15 +53,19 @@ def sample(
 def take_wait_counts(hook: WorkerHook, local_rank: int) -> tuple[int, float]:
     """Return how often a worker has sampled itself since the last call, and how often it was waiting."""
     counts = [(0, 0.0)]
-    for path in _live_sockets(hook, local_rank).values():
+    for path in _live_hook_sockets(hook, local_rank).values():
         with suppress(OSError, ValueError):
             samples, waiting = query_hook(path, "wait counts", ANSWER_TIMEOUT_S)
             counts.append((samples, waiting))
-    return max(counts)
+    return max(counts)  # of a wrapper script's processes, use the one with the most samples
 
 
-def _live_sockets(hook: WorkerHook, local_rank: int) -> dict[int, Path]:
-    return {pid: path for pid, path in hook.sockets_by_pid(local_rank).items() if proc.state_of(pid) != "X"}
+def _live_hook_sockets(hook: WorkerHook, local_rank: int) -> dict[int, Path]:
+    return {
+        pid: path
+        for pid, path in hook.sockets_by_pid(local_rank).items()
+        if proc.state_of(pid) != EXITED_STATE
+    }
 
 
 def _cpu_s_unless_traced(pid: int) -> float | None:

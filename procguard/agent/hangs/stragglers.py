@@ -1,14 +1,13 @@
 """Finds the ranks of one world that the others keep waiting for, and adds up the cost. Does no I/O.
 
-All ranks have the same step time, so each one measures how long it waits in collectives. The remaining
-share of its time takes the place of a replica's compute time in ``lighthouse.health.stragglers``.
+All ranks have the same step time, so a slow rank shows only in that it waits less. About five times per
+second, each rank takes a *sample*: is it waiting in a collective? The rest of its time is its *busy* share.
+If rank 3 is busy 90% of the time and the median rank 60%, rank 3's *cost* is 30% of each step.
 
-A *window* lasts several seconds and contains at least one step. The rule uses the median of the windows, so
-that an evaluation or a save on one rank does not count, however long it takes.
-
-That rule compares each rank's *busy* share with those of the others. A straggler's *cost* is the share of
-each step for which they wait for it. A *horizon* is a number of recent windows. ``world_watch`` supplies the
-windows.
+``world_watch`` collects the samples in *windows* of several seconds, each with at least one step. A busy
+share is the median over a *horizon*, a number of recent windows, so that an evaluation or a save on one rank
+does not count, however long it takes. A rank is a straggler if its share is well above the median rank's
+(``find_stragglers``), and its cost exceeds the sampling noise.
 """
 
 from __future__ import annotations
@@ -50,6 +49,7 @@ class Windows:
         self._windows: deque[tuple[int, float]] = deque(maxlen=HORIZONS[-1])
 
     def add(self, samples: int, waiting: float) -> None:
+        """Add a window in which the rank was waiting in ``waiting`` of its ``samples``."""
         if samples:
             self._windows.append((samples, 1 - waiting / samples))
 
@@ -128,7 +128,8 @@ class StragglerMachine:
         for index in range(min((len(load.busy) for load in loads.values()), default=0)):
             busy = {name: max(BUSY_SHARE_MIN, load.busy[index]) for name, load in loads.items()}
             noise = NOISE_FACTOR / sqrt(max(1, min(load.samples[index] for load in loads.values())))
-            slow = find_stragglers(busy, 1.0, self._current)
+            # Shares are times in a step of length 1. A known straggler has a lower threshold.
+            slow = find_stragglers(busy, step_s=1.0, current_stragglers=self._current)
             candidates &= slow.keys()  # a long horizon still shows a rank that has recovered
             for name in sorted(candidates):
                 if slow[name].cost >= noise:
