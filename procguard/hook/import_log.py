@@ -4,7 +4,14 @@ For warm restarts, a *standby* process replays these imports in advance and then
 
 The log also has *markers*, whose names begin with ``=``. They record at which point the script reached a
 line, added an import finder, or changed the process. Imports that may depend on such a change are not
-preloaded.
+preloaded. For example::
+
+    import torch             # logs "=line 1", "torch", "torch.nn", ...
+    def my_load(path): ...
+    torch.load = my_load
+    import transformers      # logs "=line 4", "transformers", ...
+
+``report`` finds code from line 2 in ``torch``, and concludes that this *patch* may precede ``transformers``.
 """
 
 from __future__ import annotations
@@ -49,8 +56,8 @@ class ImportLog:
         self._random_state = self._random.getstate()
         self._is_seeded = False
         self._environment_diffs: list[dict[str, str | None]] = [{}]
-        self._names: dict[str, int] = {}
-        """Maps each module, in import order, to an index into ``_environment_diffs``."""
+        self._entries: dict[str, int] = {}
+        """The modules and markers in order. A module's value is an index into ``_environment_diffs``."""
         self._preloaded = {*sys.modules, "distutils"}  # setuptools provides its own copy under that name
         self._process_state = _process_state()
         self._finders = {id(finder): finder for finder in sys.meta_path}
@@ -68,25 +75,25 @@ class ImportLog:
         self._mark_changes()
         # Code can check whether a module exists long before importing it. The actual import is the last
         # lookup, so every lookup moves the module to the end of the log.
-        self._names.pop(name, None)
-        self._names[name] = len(self._environment_diffs) - 1
+        self._entries.pop(name, None)
+        self._entries[name] = len(self._environment_diffs) - 1
 
     def _mark_changes(self) -> None:
         """Put a marker into the log where the script has changed something that imports depend on."""
-        self._names.setdefault(f"{LINE_MARKER}{_line_of_script()}", 0)
+        self._entries.setdefault(f"{LINE_MARKER}{_line_of_script()}", 0)
         if (state := _process_state()) != self._process_state and not _is_importing_package():
             self._process_state = state
-            self._names.setdefault(PROCESS_STATE_MARKER, 0)
+            self._entries.setdefault(PROCESS_STATE_MARKER, 0)
         for finder in sys.meta_path:
             if id(finder) not in self._finders:
                 self._finders[id(finder)] = finder
                 source = defining_module(finder) or defining_module(type(finder))
-                self._names.setdefault(f"{FINDER_MARKER}{source}", 0)
+                self._entries.setdefault(f"{FINDER_MARKER}{source}", 0)
 
     @property
     def count(self) -> int:
         """The number of modules imported so far, excluding failed imports."""
-        return sum(name in sys.modules for name in self._names.copy())
+        return sum(name in sys.modules for name in self._entries.copy())
 
     def report(self) -> dict[str, Any]:
         """Return the log for ``preload_plan``. A *position* in it is a number of preceding modules.
@@ -98,7 +105,7 @@ class ImportLog:
         modules = []
         own = self._stubs()
         positions = {}
-        for name, index in self._names.copy().items():
+        for name, index in self._entries.copy().items():
             file = file_of(name)
             if file and is_installed(file) and name not in STARTUP_MODULES:
                 modules.append([name, file, index])
@@ -118,12 +125,19 @@ class ImportLog:
         }
 
     def _stubs(self) -> set[str]:
-        """Return the packages that the script may have blocked or replaced in ``sys.modules``."""
+        """Return the packages that the script may have blocked or replaced in ``sys.modules``.
+
+        After ``sys.modules["wandb"] = Mock()`` or ``= None``, the standby must not load the real package, so
+        it is reported like the user's own code.
+        """
+
+        def was_imported(name: str) -> bool:
+            return name in self._entries or name in self._preloaded or bool(file_of(name))
+
         return {
             name
             for name, module in sys.modules.copy().items()
-            if module is None
-            or not ("." in name or name in self._names or name in self._preloaded or file_of(name))
+            if module is None or ("." not in name and not was_imported(name))
         }
 
     def _detect_seed(self) -> bool:
@@ -161,23 +175,22 @@ def _patches(positions: dict[str, int]) -> list[list[Any]]:
     The time of a patch is unknown, but it cannot precede the import of either module, or the line of the
     script that defines the code.
     """
-    found = [
-        (
-            module,
-            source,
-            max(positions.get(module, 0), positions.get(source, 0), _position_of(line, positions)),
-        )
-        for module, source, line in foreign_code()
-        if not is_user_code(module) and (file_of(module) or module in STANDARD_LIBRARY)
-    ]
+    patches: list[list[Any]] = []
+
+    def add(patched: str, source: str, position: int) -> None:
+        # Code from the standard library is an ordinary import, such as ``from functools import wraps``.
+        if source == "__main__" or (file_of(source) and source.partition(".")[0] not in STANDARD_LIBRARY):
+            patches.append([patched, file_of(patched), source, file_of(source), position])
+
+    for patched, source, line in foreign_code():
+        may_be_preloaded = not is_user_code(patched) and (file_of(patched) or patched in STANDARD_LIBRARY)
+        if may_be_preloaded:
+            both_imported = max(positions.get(patched, 0), positions.get(source, 0))
+            add(patched, source, max(both_imported, _position_of(line, positions)))
     for name, position in positions.items():
         if name.startswith(FINDER_MARKER):
-            found.append(("sys.meta_path", name[len(FINDER_MARKER) :], position))
-    return [
-        [module, file_of(module), source, file_of(source), position]
-        for module, source, position in found
-        if source == "__main__" or (file_of(source) and source.partition(".")[0] not in STANDARD_LIBRARY)
-    ]
+            add("sys.meta_path", source=name[len(FINDER_MARKER) :], position=position)
+    return patches
 
 
 def _position_of(line: int, positions: dict[str, int]) -> int:

@@ -12,6 +12,9 @@ is marked as unsafe if its import does any of the following:
 - Imports user code, a package outside the allowlist, or an unsafe module.
 
 Imports cannot be undone, so if any module is unsafe, the agent starts a new standby that skips it.
+
+A standby can also become stale, for example after a ``pip install`` during training. Before each fork, it
+checks ``versions`` for modified files, and ``changed_module`` for modules that were added or removed.
 """
 
 from __future__ import annotations
@@ -53,6 +56,28 @@ NATIVE_READERS = ("torch", "numpy")
 VIRTUAL_FILES = ("/proc/", "/sys/", "/dev/")
 
 
+class _ModuleSearches:
+    """Detects that an import would now find another file, or a module that was missing before."""
+
+    def __init__(self) -> None:
+        self.paths: set[str] = set()
+        self.names: set[str] = set()
+        self._files: set[str] = set()
+        self._earlier_change = ""
+
+    def before_imports(self) -> None:
+        """Keep any change since the last imports, which the scan in ``after_imports`` would hide."""
+        self._earlier_change = self.changed_file()
+
+    def after_imports(self) -> None:
+        self._files = find_module_files(self.paths, self.names)
+
+    def changed_file(self) -> str:
+        return self._earlier_change or min(
+            self._files ^ find_module_files(self.paths, self.names), default=""
+        )
+
+
 class Preloader:
     """Imports modules while it observes their effects, through temporary patches of the standard library."""
 
@@ -70,42 +95,55 @@ class Preloader:
         """``random.Random`` objects created without an explicit seed. Each worker must reseed them."""
         self.directories: list[str] = []
         """Temporary directories that each new worker recreates, because an exiting worker may delete them."""
-        self._temporary: dict[str, str] = {}
-        """Maps all other temporary files and directories to the modules that created them."""
-        self._opened: set[str] = set()
-        self._pid_readers: set[str] = set()
+
+        # The plan, and the progress through it
         self._packages: list[str] = []
-        self._searched_paths: set[str] = set()
-        self._searched_names: set[str] = set()
-        self._module_files: set[str] = set()
-        self._changed_module_path = ""
-        self._unchecked: list[str] = []
+        self._user_modules: set[str] = set()
+        self._is_observing = False
         self._importing: list[str] = []
         """The stack of imports in progress. Each observed effect is attributed to the last one."""
         self._importers: dict[str, set[str]] = {}
         self._unsafe: dict[str, str] = {}
-        self._user_modules: set[str] = set()
+
+        # Evidence that a module is unsafe
+        self._temporary: dict[str, str] = {}
+        """Maps temporary files and directories, except ``directories``, to the modules that created them."""
+        self._pid_readers: set[str] = set()
         self._creators = dict.fromkeys(_resources(), "")
         """Maps each thread and file descriptor to the module whose import created it, if any."""
         self._environ_copy_site: tuple[int, int] | None = None
         """The last call site of ``os.environ.keys()``. Used to recognize a ``dict(os.environ)`` copy."""
-        self._is_observing = False
+        self._unchecked: list[str] = []
+        """The modules that were loaded since the last ``_check_side_effects``."""
         self._ignore_python_rng = False
+
+        # Evidence that the standby is stale
+        self._opened: set[str] = set()
+        self._searches = _ModuleSearches()
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
         """Import the modules in ``plan``. Returns the unsafe ones, each with a reason.
 
         ``agent.workers.preload_plan`` builds the plan. Each module has an index into ``changes``, the
         environments in which the workers imported. ``own`` names the user's modules, and ``volatile`` the
-        environment variables that differ between workers or restarts.
+        environment variables that differ between workers or restarts. The agent sends a longer plan whenever
+        the workers have imported more.
         """
-        self._changed_module_path = self.changed_module()
+        self._searches.before_imports()
         self._user_modules = set(plan["own"])
         self._packages = plan["packages"]
         with self._observing():
             for name, _, index in plan["modules"]:
                 if name not in sys.modules:
                     self._import(name, plan["changes"][index])
+        self._check_imported(plan)
+        self._searches.after_imports()
+        for file in {*map(file_of, list(sys.modules)), *self._opened} - {""} - self.versions.keys():
+            self.versions[file] = version_of(file)
+        return self._propagate_unsafe()
+
+    def _check_imported(self, plan: dict[str, Any]) -> None:
+        """Mark the modules as unsafe whose effects can only be judged after all imports."""
         for name, file, _ in plan["modules"]:
             if file_of(name) != file:
                 self._unsafe.setdefault(name, f"{name} resolves to a different file in the standby")
@@ -119,34 +157,31 @@ class Preloader:
         for path, name in self._temporary.items():
             if os.path.lexists(path):
                 self._unsafe.setdefault(name, f"{name} creates a temporary file or directory at import")
-        self._module_files = self._scan_module_files()
-        for file in {*map(file_of, list(sys.modules)), *self._opened} - {""} - self.versions.keys():
-            self.versions[file] = version_of(file)
-        return self._propagate_unsafe()
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
         """Record each top-level module name that is looked up, even if the module is not installed."""
         if path is None:
-            self._searched_names.add(name)
+            self._searches.names.add(name)
 
     def changed_module(self) -> str:
         """Return the path of a module that was added or removed since preloading, or an empty string."""
-        return self._changed_module_path or min(self._module_files ^ self._scan_module_files(), default="")
+        return self._searches.changed_file()
 
-    def _scan_module_files(self) -> set[str]:
-        return find_module_files(self._searched_paths, self._searched_names)
+    def _import(self, name: str, recorded: dict[str, str | None]) -> None:
+        """Import a module under the conditions in which an earlier worker imported it.
 
-    def _import(self, name: str, changes: dict[str, str | None]) -> None:
-        """Import a module with the environment and ``sys.path`` that were recorded in an earlier worker."""
-        changes = dict(changes)
+        ``recorded`` has the environment variables that the script had changed by then. Two special keys hold
+        its ``sys.path``, and whether it had seeded ``random``.
+        """
+        script_variables = dict(recorded)
         own_path = sys.path[:]
-        given = changes.pop(SYS_PATH_KEY, None)
+        worker_path = script_variables.pop(SYS_PATH_KEY, None)
         # An import that draws random numbers changes the results only if the script had already set a seed.
-        self._ignore_python_rng = not changes.pop(SEEDED_KEY, None)
-        path = list(dict.fromkeys([*(given.split("\0") if given else ()), *own_path]))
+        self._ignore_python_rng = not script_variables.pop(SEEDED_KEY, None)
+        path = list(dict.fromkeys([*(worker_path.split("\0") if worker_path else ()), *own_path]))
         sys.path[:] = path
-        self._searched_paths.update(path)
-        set_environment({**self.environment, **self.changes, **changes, CUDA_CHECK: "1"})
+        self._searches.paths.update(path)
+        set_environment({**self.environment, **self.changes, **script_variables, CUDA_CHECK: "1"})
         before = dict(os.environ)
         try:
             importlib.import_module(name)

@@ -7,8 +7,14 @@ A report comes from ``hook.import_log``. Each of its ``modules`` is a name, a fi
 are never preloaded. A *volatile* environment variable differs between workers or restarts, so no preloaded
 module may read it.
 
-A *patch* is something that the script did between its imports, such as replacing a function in a package. The
-standby never runs the script, so it leaves out the modules that were imported afterward. ``standby`` calls
+A *patch* is something that the script did between its imports::
+
+    import torch
+    torch.load = my_load
+    import transformers  # may keep a reference to torch.load
+
+The standby never runs the script, so it must leave out ``transformers``. A report lists such replaced code in
+``patches``, and changes to the process, such as a new ``sys.stdout``, in ``barriers``. ``standby`` calls
 ``add``, sends ``request()``, and enters the modules that the standby rejects in ``unsafe``.
 """
 
@@ -49,7 +55,10 @@ class NodeImports(Struct, frozen=True):
     key: str = ""
     """Identifies the job and its command."""
     final: EnvChanges = {}
-    """The environment variables that the script had changed by the time it trained."""
+    """The environment variables that the script had changed by the time it trained.
+
+    A forked worker checks its environment against these, to notice that it differs from a new process.
+    """
 
     def __post_init__(self) -> None:
         if not all(0 <= index < len(self.changes) for _, _, index in self.modules):
@@ -61,7 +70,7 @@ class Patch(NamedTuple):
 
     text: str
     module: str = ""
-    """The module that holds foreign code. If it proves unsafe, its importers are left out anyway."""
+    """The patched module, such as ``torch``, if there is one."""
 
 
 class Plan:
@@ -94,6 +103,8 @@ class Plan:
     def add(self, reports: Sequence[Mapping[str, Any]], environments: Sequence[Mapping[str, str]]) -> bool:
         """Merge the workers' import reports and environments into the plan. Return whether it changed."""
         before = len(self._modules), len(self._user_modules), len(self._volatile)
+        # A patch excludes only modules that are new in this call. The others were judged when they were
+        # added.
         known = set(self._modules)
         for report in reports:
             for patch, position in self._patches_in(report):
@@ -123,14 +134,11 @@ class Plan:
             if name in ORDER_SENSITIVE_PACKAGES:
                 yield Patch(f"{name} must be imported first"), position
         for module, file, source, source_file, position in report.get("patches", ()):
-            # ``module`` holds code from ``source``. That matters only if the standby would import the module
-            # without the source.
-            is_own = source.partition(".")[0] in ("__main__", *self._user_modules) or not is_installed(
-                source_file
-            )
-            if (is_own or unlisted_package(source_file, self._packages)) and not (
-                unlisted_package(file, self._packages)
-            ):
+            # ``module`` holds a function or class that ``source`` has defined.
+            is_own_package = source.partition(".")[0] in ("__main__", *self._user_modules)
+            is_own = is_own_package or not is_installed(source_file)
+            standby_lacks_source = is_own or unlisted_package(source_file, self._packages)
+            if standby_lacks_source and not unlisted_package(file, self._packages):
                 yield Patch(f"{module} contains code from {source}", module), position
 
     def add_nodes(self, nodes: Sequence[NodeImports]) -> dict[str, str]:
@@ -149,18 +157,22 @@ class Plan:
         """Return what to publish for the spares.
 
         The script's environment variables may be secret, so this has only those that imports have ``read``.
+        ``environment`` is what the agent has set, and is published whole.
         """
         request = self.request()
         final, *changes = (
-            {key: value for key, value in environment.items() if key in read}
-            for environment in (request["final"], *request["changes"])
+            {key: value for key, value in script_changes.items() if key in read}
+            for script_changes in (request["final"], *request["changes"])
         )
         return NodeImports(
             request["modules"], changes, request["own"], request["volatile"], environment, final=final
         )
 
     def is_as_strict_as(self, other: Plan) -> bool:
-        """Return whether every module that is unsafe under ``other`` is also unsafe under this plan."""
+        """Return whether this plan has all of ``other``'s grounds for rejecting a module.
+
+        A module is rejected if it reads a volatile variable or imports a user's module.
+        """
         return self._volatile >= other._volatile and self._user_modules >= other._user_modules
 
     def request(self) -> dict[str, Any]:
@@ -168,6 +180,7 @@ class Plan:
         modules: list[Any] = []
         changes: list[EnvChanges] = [{}]
         skipped = self._user_modules | self.unsafe.keys()
+        # A patch to an unsafe module is harmless: all modules that import it are unsafe too.
         skipped.update(*(later for patch, later in self.patches.items() if patch.module not in self.unsafe))
         for name, (file, change) in self._modules.items():
             parts = name.split(".")

@@ -99,6 +99,10 @@ class RoundState:
             return path if path.exists() else None
         return None
 
+    def saved_stacks(self, local_rank: int) -> Path | None:
+        """Return the path of the worker's stack dump, if there is one."""
+        return self.save_stacks(local_rank, "")
+
     def record_stop_time(self, at: float) -> None:
         """Record the Unix time at which the agent began to terminate the workers."""
         self._stop_began_at = min(self._stop_began_at, at)

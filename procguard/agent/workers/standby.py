@@ -1,13 +1,14 @@
 """Implements warm restarts, which let workers restart without importing their packages again.
 
-A *standby* process imports the packages in advance, and later forks the new workers. If no standby is ready,
-the workers are started from scratch (a *cold start*).
+1. The first workers start *cold*, as new processes. ProcGuard's *hook* in each of them logs its imports.
+2. Once no more appear, ``_run`` merges the logs into a ``Plan``, and a *standby* process imports its modules.
+3. The standby names the *unsafe* ones, which forked workers cannot share. For example, a module that reads
+   ``RANK`` at import would have the same value in all of them. ``_preload`` starts over without those.
+4. After a failure, ``starting`` forks the new workers from the standby, if it is ready.
 
-A spare node has no workers to learn from, so it *borrows* the imports that the other nodes have published.
-
-The *hook*, ProcGuard's code in each worker, reports the imports. ``Plan`` merges them into a list of modules,
-and ``hook.preload`` imports those and names the *unsafe* ones, which a fork cannot share. A node's *position*
-is its replica and its rank within that replica.
+A spare node has no workers to learn from, so it *borrows* the imports that the other nodes have published,
+each under its *position*: its replica and its node rank there. By comparing them, it learns which environment
+variables differ between nodes, and so make a module unsafe.
 """
 
 from __future__ import annotations
@@ -47,6 +48,25 @@ REASONS_SHOWN_MAX = 3
 NODES_MIN = 2
 """A spare needs the imports of this many nodes, to see which variables the script sets per node."""
 HOOK_VARIABLES = (hook.VARIABLE, "PYTHONPATH")
+
+
+class _ImportCounts:
+    """Detects when the workers have imported further modules, and have then stopped importing."""
+
+    def __init__(self) -> None:
+        self._previous: dict[int, Any] | None = None
+        self._settled: dict[int, Any] | None = None
+        self._polls = 0
+
+    def add_poll(self, counts: dict[int, Any]) -> bool:
+        """Record the number of modules by PID. Return whether it has just settled at a new value."""
+        self._polls = self._polls + 1 if counts and counts != self._settled else 0
+        has_settled = self._polls > 0 and (counts == self._previous or self._polls >= POLLS_MAX)
+        if has_settled:
+            self._settled = counts
+            self._polls = 0
+        self._previous = counts
+        return has_settled
 
 
 class Standby:
@@ -90,7 +110,7 @@ class Standby:
         self._needs_preload = False
         self._is_forking = False
         self._is_ready = False
-        self._is_awaited = False
+        self._is_restart_waiting = False
         """Whether a restart is waiting for the lock, in which case the standby must not rest."""
         self._lock = threading.Lock()
         """Held while the standby imports, and while this node's workers restart."""
@@ -113,18 +133,19 @@ class Standby:
     ) -> Iterator[Forker | None]:
         """Lock the standby while the workers start. Yield a function that forks a worker, or None.
 
-        ``obstacle`` is a reason to start cold. With ``is_trial``, the workers may request a cold retry.
+        ``obstacle`` is a reason to start cold. With ``is_trial``, a forked worker that finds itself to
+        differ from a new process exits, and the start is repeated cold.
         """
         is_first = not (self._starts or self._borrowed)
         self._starts = starts
         self.has_forked = False
-        self._is_awaited = True
-        is_reserved = self._is_ready and not obstacle and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
-        self._is_awaited = False
+        self._is_restart_waiting = True
+        has_lock = self._is_ready and not obstacle and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
+        self._is_restart_waiting = False
         try:
-            if is_reserved:
+            if has_lock:
                 self._end_borrowing(starts[0])
-            self._is_forking = is_reserved and self._is_ready
+            self._is_forking = has_lock and self._is_ready  # the standby may have been discarded meanwhile
             if not (is_first or self._is_forking):
                 self._log_cold_start(obstacle or self._cold_start_reason)
             yield partial(self._fork, is_trial) if self._is_forking else None
@@ -132,7 +153,7 @@ class Standby:
                 _log.info("Started the workers from the standby")
                 self._record_event("warm start")
         finally:
-            if is_reserved:
+            if has_lock:
                 self._lock.release()
 
     def fork_store(self, start: WorkerStart, fds: Sequence[int]) -> MainProcess | None:
@@ -184,10 +205,7 @@ class Standby:
 
     def _run(self) -> None:
         """Poll the workers until their imports have settled, and preload those. Repeat after a change."""
-        # The workers' import counts at the last poll, and when the plan was last updated.
-        previous = None
-        learned = None
-        polls = 0
+        counts = _ImportCounts()
         while not self._closed.wait(POLL_S):
             if starts := self._starts:
                 with self._lock:
@@ -199,29 +217,22 @@ class Standby:
             if not starts:
                 self._borrow()
                 continue
-            counts = self._query_all(starts, "import count")
-            polls = polls + 1 if counts and counts != learned else 0
-            # The workers have stopped importing, or the wait has timed out
-            if polls and (counts == previous or polls >= POLLS_MAX):
-                learned = counts
-                polls = 0
+            if counts.add_poll(self._query_all(starts, "import count")):
                 self._update_plan(starts)
-            previous = counts
             if (process := self._process) and process.has_exited:
                 with self._lock:
                     self._discard("the standby was killed")
                     self._needs_preload = True
             if self._needs_preload and self._plan:
                 with self._lock:
-                    self._needs_preload = False
-                    read = self._preload(self._plan, starts[0].command, starts[0].environment)
-                    if read is not None:
-                        variables = {
-                            key: value
-                            for key, value in starts[0].environment.items()
-                            if key not in HOOK_VARIABLES
-                        }
-                        self._publish(self._plan.published_imports(variables, read))
+                    self._preload_and_publish(self._plan, starts[0])
+
+    def _preload_and_publish(self, plan: Plan, start: WorkerStart) -> None:
+        self._needs_preload = False
+        variables_read = self._preload(plan, start.command, start.environment)
+        if variables_read is not None:
+            variables = {key: value for key, value in start.environment.items() if key not in HOOK_VARIABLES}
+            self._publish(plan.published_imports(variables, variables_read))
 
     def _release(self) -> None:
         with self._lock:
@@ -240,7 +251,8 @@ class Standby:
         if len(nodes) < NODES_MIN or (nodes is self._borrowed and not was_killed):
             return
         with self._lock:
-            # Start over, because variables can appear to differ while some nodes are still importing.
+            # Start over. A node that had published before its script set a variable made that variable look
+            # node-specific, and a plan never forgets that.
             plan = Plan(self._command, self._packages)
             variables = plan.add_nodes(list(nodes.values()))
             # What was unsafe is still unsafe, so keep the process and those findings.
@@ -304,6 +316,7 @@ class Standby:
                 "these packages are not known to be safe, and will be imported at every restart unless you "
                 f"add them to --preload: {','.join(unlisted)}"
             )
+        # A patch, such as ``torch.load = my_load`` in the script, can affect the imports after it.
         for patch in list(self._plan.patches)[known_patches:]:
             self._warn(f"later imports are not preloaded, because {patch.text}")
 
@@ -315,7 +328,7 @@ class Standby:
         return (
             self._is_default
             and has_workers
-            and not self._is_awaited
+            and not self._is_restart_waiting
             and (is_cpu_busy or self.duty is Duty.PAUSE)
         )
 

@@ -39,6 +39,7 @@ class Facts(NamedTuple):
     has_snapshot: bool = False
     may_restart: bool = True
     spare_bytes: int = STANDBY_BYTES
+    """The free host memory beyond a reserve. Negative if the reserve is in use."""
     next_buffer_bytes: int = 0
     """The size of a snapshot buffer that the workers have not allocated yet, for all of them together."""
     difference: str = ""
@@ -67,7 +68,7 @@ class WarmPolicy:
 
     Attributes:
         has_snapshot: whether any attempt on this node has taken a snapshot.
-        decision: that of the current attempt. Set it before the workers start.
+        decision: the recovery policy's choices for the current attempt. Set it before the workers start.
     """
 
     def __init__(self, plan: JobPlan) -> None:
@@ -78,15 +79,17 @@ class WarmPolicy:
         self.has_snapshot = False
         self.decision = Decision()
         self._has_memory = False
-        self._is_warm = False
+        self._began_on_trial = False
         self._has_begun = False
 
     def observe(self, facts: Facts) -> None:
         self._facts = facts
         had_snapshot = self.has_snapshot
         self.has_snapshot |= facts.has_snapshot
-        # A running standby's memory is already missing from ``spare_bytes``, so it needs no further room.
-        may_have_standby = had_snapshot or self._is_warm or not self._has_begun
+        # Starting a standby needs ``STANDBY_BYTES``, but keeping it needs 0, because its memory is already
+        # missing from ``spare_bytes``. One may be running after a snapshot or on a spare node (see ``duty``),
+        # or if these workers were forked from it.
+        may_have_standby = had_snapshot or self._began_on_trial or not self._has_begun
         if self._has_memory and may_have_standby:
             self._has_memory = facts.spare_bytes >= 0
         else:
@@ -98,7 +101,7 @@ class WarmPolicy:
     def attempt_began(self, *, is_warm: bool) -> None:
         self._has_begun = True
         self._facts = Facts()
-        self._is_warm = is_warm and self.tries_attempts
+        self._began_on_trial = is_warm and self.tries_attempts
 
     @property
     def duty(self) -> Duty:
@@ -106,8 +109,10 @@ class WarmPolicy:
             return Duty.IMPORT
         if self.decision.frees_memory or not self._has_memory:
             return Duty.RELEASE
-        if not self._has_begun:  # a spare finds imports only if the other nodes have a standby
+        # A spare node disturbs no training. It imports only what the other nodes' standbys have published.
+        if not self._has_begun:
             return Duty.IMPORT
+        # Import only for a job that a restart would resume, and not while its workers are starting.
         may_restart = self._facts.may_restart or _may_replace_nodes(self._plan)
         return Duty.IMPORT if self.has_snapshot and self._facts.has_stepped and may_restart else Duty.PAUSE
 
@@ -120,9 +125,13 @@ class WarmPolicy:
 
     @property
     def tries_attempts(self) -> bool:
-        """Whether warm attempts are put on trial. A script without snapshots may never report a step."""
+        """Whether warm attempts are put on trial.
+
+        A script without snapshots may never report the step that ends a trial. A default standby exists only
+        in a job with snapshots, even if this node is a former spare that has taken none.
+        """
         return not self._plan.replicas and (self.is_default or self.has_snapshot)
 
     @property
     def is_on_trial(self) -> bool:
-        return self._is_warm and (not self._facts.has_stepped or bool(self._facts.difference))
+        return self._began_on_trial and (not self._facts.has_stepped or bool(self._facts.difference))

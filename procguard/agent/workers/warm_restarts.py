@@ -34,32 +34,37 @@ class WarmRestarts:
         self._snapshots = snapshots
 
     def observe(self, *, has_stepped: bool, may_restart: bool) -> None:
+        """Update the policy's facts, and the standby's *duty*: to import, pause, or free its memory."""
         policy = self.policy
         snapshots = self._snapshots
         self.facts = Facts(
             has_stepped=has_stepped,
-            # With ``has_stepped=False``, ``has_saved`` does not assume that a step has saved anything.
+            # After a step, look for an actual snapshot. Passing True would make ``has_saved`` take the step
+            # itself as evidence of saved state.
             has_snapshot=policy.has_snapshot or (has_stepped and snapshots.has_saved(has_stepped=False)),
             may_restart=may_restart,
             spare_bytes=_spare_bytes(),
             next_buffer_bytes=snapshots.next_buffer_bytes,
-            difference=self._hook.warm_difference(),
+            difference=self._hook.warm_difference(),  # between forked workers and new processes
         )
         policy.observe(self.facts)
         self._standby.duty = policy.duty
 
     @contextmanager
     def starting(self, starts: Sequence[WorkerStart], decision: Decision) -> Iterator[Forker | None]:
-        """Yield a function that forks a worker, or None for a cold start."""
+        """Yield a function that forks a worker, or None for a cold start.
+
+        ``decision`` comes from the recovery policy. If it rules out a warm start, ``obstacle`` says why.
+        """
         policy = self.policy
         standby = self._standby
         policy.decision = decision
-        with standby.starting(starts, policy.obstacle, is_trial=policy.tries_attempts) as forker:
+        retries_cold = policy.tries_attempts
+        with standby.starting(starts, policy.obstacle, is_trial=retries_cold) as forker:
             # The node of rank 0 hosts the store, whose process would otherwise import torch while all ranks
-            # wait. ``tries_attempts`` means that a failure before the first step is retried with new
-            # processes.
+            # wait. It is forked only if a failure before the first step is retried with new processes.
             first = starts[0].environment
-            if forker and policy.tries_attempts and first.get("RANK") == "0" and first["WORLD_SIZE"] != "1":
+            if forker and retries_cold and first.get("RANK") == "0" and first["WORLD_SIZE"] != "1":
                 yield partial(self._fork_with_store, forker, starts[0])
             else:
                 yield forker
@@ -69,7 +74,8 @@ class WarmRestarts:
     def _fork_with_store(self, forker: Forker, first: WorkerStart, *worker: Any) -> MainProcess | None:
         """Fork the process that hosts the ``TCPStore``, unless it exists, and then a worker.
 
-        The launcher can adopt a forked process only once it has begun to start workers.
+        This cannot happen earlier, in ``starting``: the launcher can adopt a forked process only once it has
+        begun to start workers.
         """
         self._hook.prepare_store(partial(self._standby.fork_store, first))
         return forker(*worker)

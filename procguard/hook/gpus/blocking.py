@@ -24,7 +24,7 @@ class NcclBlocking:
         self._side_streams: dict[int, set[Any]] = {}
 
     def observe(self, frame: FrameType, groups: dict[str, Any]) -> dict[str, Any]:
-        """Return the fields to add to a sample.
+        """Return the fields to add to a sample. A missing ``is_blocked`` counts as False.
 
         Args:
             frame: the main thread's innermost frame.
@@ -50,8 +50,11 @@ class NcclBlocking:
     def _is_only_default_stream_busy(self) -> bool:
         """Whether a pending collective must be in the default stream, where it blocks all later kernels.
 
-        PyTorch runs an asynchronous collective in a stream of its pool. The host may then be waiting for a
-        long kernel instead. Before PyTorch 2.8, all collectives run there.
+        A pending collective keeps its stream busy, so if all side streams are idle, it is in a default
+        stream. With several busy devices, the host may be waiting for a long kernel on another one.
+
+        An asynchronous collective runs in a side stream, and so proves nothing. Before PyTorch 2.8, all
+        collectives do, and the result is always False.
         """
         torch = sys.modules["torch"]
         # A query of any other device would create a context on it.
@@ -73,11 +76,12 @@ class NcclBlocking:
 
 
 def _may_wait_for_device(frame: FrameType) -> bool:
-    """Whether the main thread spins or is parked in native code, as opposed to sleeping or reading."""
+    """Whether the main thread spins or waits on a futex, as in CUDA, unlike in ``sleep()`` or ``read()``."""
     if frame.f_code.co_filename == threading.__file__:
         return False
     event = sys.modules["torch.cuda"].Event
-    if frame.f_code is getattr(event.synchronize, "__code__", None):  # it may precede the collective
+    # The event may have been recorded before the collective, which then does not block it.
+    if frame.f_code is getattr(event.synchronize, "__code__", None):
         return False
     with open("/proc/self/stat", "rb") as file:
         state = file.read().rpartition(b")")[2].split()[0]
