@@ -1,23 +1,25 @@
 """Reports to the console and the job's report what happens to a group's workers.
 
-``GroupLoop`` and ``WorkerMonitor`` call the method of ``EventReporter`` that is named after what has
-happened. An *attempt* is one run of the workers, and its *interruption* is the first event that ends it.
+One fault has many symptoms, which arrive in any order, and the user should see one incident with the right
+culprit. Suppose that node B loses power. On node A, ``GroupLoop`` and ``WorkerMonitor`` call:
 
-One fault has many symptoms, which arrive in any order. For example, a local rank fails in a collective before
-the rendezvous notices that a peer's node is lost. The first symptom therefore becomes the interruption. A
-node that later turns out to be lost is reported as its cause, unless it already has a certain one, in which
-case the loss is a further failure.
+1. ``starting`` and ``running`` as the *attempt*, one run of the workers, begins.
+2. ``exited`` and then ``failed``, because A's ranks have raised in a collective. The first symptom becomes
+   the attempt's *interruption*, and later ones are dropped. Its cause is still provisional.
+3. ``note_cancellation``, because the rendezvous has lost B. B is now reported as the interruption's cause.
+   Had the cause been certain, B's loss would be a second failure (see ``_Interruption``).
+4. ``joined`` and ``starting`` for the next attempt, which reports any other node that has not returned.
+5. ``diagnosed``, once the root cause analysis has finished.
 
-The console's events are defined in ``report.console.events``. A *witnessed* failure is one that has certainly
-begun on this node, so the report counts it whatever else ends the attempt. A *shared cause* is a failure for
-which no node is to blame, such as NaN weights. A *cold retry* repeats a failed warm restart with new
-processes.
+If the rendezvous notices the loss first, ``canceled`` takes the place of ``failed``. The run closes with
+``end``, ``concluded`` and ``snapshots_closed``.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV, SIGTERM
 from zlib import crc32
 
@@ -42,6 +44,45 @@ CRASH_SIGNALS = (SIGKILL, SIGSEGV, SIGBUS, SIGILL, SIGFPE)
 """Neither a stop request nor the loss of a peer makes a rank die of these."""
 
 
+@dataclass(kw_only=True)
+class _Interruption:
+    """What is known about the cause of the latest interruption.
+
+    =========================================================== ===========
+    Evidence                                                    Cause
+    =========================================================== ===========
+    A worker has raised or exited, or a hang has no culprit     provisional
+    A worker has died of a crash signal, or a hang has culprits certain
+    A node was lost or has left, or the weights are NaN         certain
+    All nodes have returned for the next round                  certain
+    =========================================================== ===========
+    """
+
+    failure: Interrupted | None = None
+    """The event, if it is a failure. SIGTERM is not, because nodes may then have left on request."""
+    is_cause_certain: bool = False
+    has_lost_node: bool = False
+    exit_summary: str = ""
+    """The diagnosis that would only repeat the failed worker's exit status."""
+
+    def add_loss(self, text: str, host: str) -> Lost:
+        """Return the event for a lost node, which replaces a provisional cause."""
+        return self._add(text, host, is_cause=self.failure is not None and not self.is_cause_certain)
+
+    def add_isolation(self, host: str, peer: str = "") -> Lost:
+        """Return the event for a network failure, which also replaces the blame on nodes that seemed lost."""
+        failure = self.failure
+        text = f"{host} and {peer} lost contact" if peer else f"{host} was cut off from all other nodes"
+        is_cause = bool(failure and (failure.is_node_lost or self.has_lost_node or not self.is_cause_certain))
+        return self._add(text, host, peer, is_cause=is_cause)
+
+    def _add(self, text: str, host: str, peer: str = "", *, is_cause: bool) -> Lost:
+        self.is_cause_certain = True
+        self.has_lost_node = True
+        self.exit_summary = ""
+        return Lost(text, self.failure.step if self.failure else None, host, is_cause, peer)
+
+
 class EventReporter:
     """Reports at most one interruption per attempt. Use it only from the agent's thread."""
 
@@ -52,23 +93,17 @@ class EventReporter:
         self._state = state
         self._hangs = hangs
         self._hook = hook
-        self._is_interrupted = False
-        self._exit_summary = ""
-        """The diagnosis that would add nothing to the last failure's exit status."""
+        self._has_attempt_ended = False
+        self._interruption = _Interruption()
         self._members: dict[str, str] = {}
         """The host of each node of the attempt, by node name."""
         self._unreported: dict[str, str] = {}
-        """The host of each node of the attempt that no event has named, by node name."""
-        self._failure: Interrupted | None = None
-        """The attempt's interruption, if it is a failure. After SIGTERM, nodes may have left on request."""
+        """The members whose absence would be news. A node is removed once an event has named it."""
         self._cancellation: RoundCanceled | None = None
-        self._has_cause = False
-        """Whether the interruption's cause is certain, so that a lost node does not explain it."""
-        self._has_lost_node = False
         self._last_action = 0
         """The number of the last entry of ``Round.actions`` that was printed."""
         self._straggled_s = 0.0
-        self._witnessed = ""
+        self._local_failure = ""
         """The attempt's first failure that has certainly begun on this node."""
 
     def poll(self) -> None:
@@ -78,7 +113,7 @@ class EventReporter:
             if (error := Raised(*fields)).kind != ReplicaGroupLost.__name__:
                 self._console.add(error)
         with self._hangs as detector:
-            step = None if self._is_interrupted else detector.last_step
+            step = None if self._has_attempt_ended else detector.last_step
             idle_s = detector.idle_s
             first_step = detector.steps.first
         self._console.add(None if step is None else Stepped(step, idle_s, first_step))
@@ -105,10 +140,10 @@ class EventReporter:
         if not self._state.was_spare:  # a spare has missed the attempts in between
             self._report_absences(round_)
         self._show_witnessed()
-        self._is_interrupted = False
+        self._has_attempt_ended = False
         self._members = self._hosts()
         self._unreported = self._hosts()
-        self._failure = None
+        self._interruption.failure = None
         self._cancellation = None
         hosts = list(self._hosts().values())
         limit = self._state.group.spec.max_restarts
@@ -156,12 +191,14 @@ class EventReporter:
         self._note_culprits(culprits)
 
     def canceled(self, event: RoundCanceled) -> None:
-        """Report that another node has ended the attempt."""
-        if event.shared_cause:  # the node that saw it first is no culprit
+        """Report a cancellation that is the first sign of trouble on this node, as the interruption."""
+        if event.shared_cause:  # such as NaN weights: the node that saw them first is not the culprit
             self._interrupt(Interrupted(event.shared_cause, None, []))
             return
         if event.is_cold_retry:
-            hosts = [self._state.hostname] if self._witnessed else []
+            # A failed warm restart is repeated with new processes. The fork may be at fault, so blame this
+            # host only on evidence such as a SIGKILL.
+            hosts = [self._state.hostname] if self._local_failure else []
             self._interrupt(Interrupted(event.why, None, hosts, is_failure=bool(hosts), is_cold_retry=True))
             return
         host = self._hosts().get(event.node)
@@ -169,7 +206,7 @@ class EventReporter:
         if host and kind is CancelKind.NODE_LOST and self._has_departed(host):
             kind = CancelKind.NODE_LEFT
         why = event.why.replace(event.node, host) if host else event.why
-        if self._is_interrupted:
+        if self._has_attempt_ended:
             return
         self._unreported.pop(event.node, None)
         self._interrupt(
@@ -184,7 +221,7 @@ class EventReporter:
                 is_node_lost=kind is CancelKind.NODE_LOST,
             )
         )
-        self._has_cause |= kind is CancelKind.WORKER_KILLED
+        self._interruption.is_cause_certain |= kind is CancelKind.WORKER_KILLED
 
     def paused(self, round_: Round) -> None:
         """Note that a round has formed, but pauses before its workers start.
@@ -193,7 +230,8 @@ class EventReporter:
         """
         survivors = self._members.keys() & {node.name for node in round_.nodes}
         self._unreported |= {name: self._members[name] for name in survivors}
-        self._has_cause |= survivors == self._members.keys()
+        if survivors == self._members.keys():  # so no lost node can have caused that failure
+            self._interruption.is_cause_certain = True
 
     def note_cancellation(self, event: RoundCanceled) -> None:
         """Remember why the round was canceled, and report a lost node.
@@ -202,7 +240,7 @@ class EventReporter:
         """
         self._cancellation = event
         if event.kind is CancelKind.NODE_LOST:
-            if self._failure is not None:
+            if self._interruption.failure is not None:
                 self._report_loss(event.node, event.why)
         else:  # if that node does not rejoin, it has left or its workers have failed
             self._unreported.pop(event.node, None)
@@ -221,8 +259,8 @@ class EventReporter:
 
     def witnessed(self, text: str, hosts: Sequence[str]) -> None:
         """Make a failure count even if a stop, a drain or a lost node is what ends the attempt."""
-        if text and not self._witnessed and (recorder := self._console.recorder) is not None:
-            self._witnessed = text
+        if text and not self._local_failure and (recorder := self._console.recorder) is not None:
+            self._local_failure = text
             recorder.witnessed("failure", hosts, text, has_peers=self._console.has_peers)
 
     def failed(self, secondary_ranks: Collection[int] = ()) -> None:
@@ -231,12 +269,11 @@ class EventReporter:
         ``secondary_ranks`` have only lost their connection to a peer. If no other rank has failed here, the
         round's cancellation may name the real cause.
         """
-        if self._is_interrupted or not (failures := list(self._state.failures().values())):
+        if self._has_attempt_ended or not (failures := list(self._state.failures().values())):
             return
         # A peer's error can be recorded before the exit of the rank that has caused it.
         primary = [failure for failure in failures if failure.rank not in secondary_ranks]
-        elsewhere = self._cancellation if not primary and self._console.recorder is not None else None
-        if elsewhere and (elsewhere.shared_cause or elsewhere.kind is not CancelKind.WORKER_FAILED):
+        if not primary and (elsewhere := self._cause_elsewhere()):
             self.canceled(elsewhere)
             return
         first = root_cause(primary or failures)
@@ -248,20 +285,32 @@ class EventReporter:
         self._interrupt(
             Interrupted(text, None, [first.hostname], awaits_diagnosis=True, was_terminated=was_terminated)
         )
-        self._has_cause |= -first.exitcode in CRASH_SIGNALS and not first.ended_by_agent
-        self._exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
-        # A printed error replaces the list of all failures, which would have named the crashed ranks.
+        self._interruption.is_cause_certain |= -first.exitcode in CRASH_SIGNALS and not first.ended_by_agent
+        self._interruption.exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
+        # If the traceback is already on the console, the launcher omits torchrun's closing summary of all
+        # failed ranks. Ranks that crashed without a message would then go unmentioned.
         if self._console.errors.has_printed(root_cause(failures).message):
             log_lines(_crash_lines(failures))
         if self._cancellation is not None:
             self.note_cancellation(self._cancellation)
 
+    def _cause_elsewhere(self) -> RoundCanceled | None:
+        """Return the cancellation, if it explains why this node's ranks have lost their connections."""
+        event = self._cancellation
+        is_replica = self._console.recorder is None
+        if event is None or is_replica:
+            return None
+        # A plain ``WORKER_FAILED`` can come from any node whose ranks have only lost a peer, even this one.
+        return event if event.shared_cause or event.kind is not CancelKind.WORKER_FAILED else None
+
     def diagnosed(self, diagnosis: Diagnosis, *, is_final: bool = False) -> None:
         """Add the result of the root cause analysis to the last interruption."""
-        if self._has_lost_node and not diagnosis.culprits:  # it describes only the effects of the loss
+        if (
+            self._interruption.has_lost_node and not diagnosis.culprits
+        ):  # it describes only the effects of the loss
             return
-        if is_final or not self._is_interrupted:  # otherwise, the next attempt has failed in the meantime
-            is_known = diagnosis.summary == self._exit_summary
+        if is_final or not self._has_attempt_ended:  # otherwise, the next attempt has failed in the meantime
+            is_known = diagnosis.summary == self._interruption.exit_summary
             self._console.add(Diagnosed("" if is_known else diagnosis.summary, diagnosis.hosts))
 
     def end(self, *, has_error_report: bool) -> None:
@@ -272,12 +321,16 @@ class EventReporter:
     def concluded(self, outcome: Outcome, *, is_interrupted: bool) -> None:
         """Record how the run has ended, and finish the report unless ``snapshots_closed`` has to.
 
-        ``is_interrupted`` means that a signal has stopped this node, but perhaps not the job.
+        ``is_interrupted`` means that a signal has stopped this node, but perhaps not the job. The other nodes
+        also continue if this one cannot run workers (``UNFIT``, ``NO_RESOURCES``).
         """
         console = self._console
         console.is_stopped = outcome.signal is not None
-        is_alone = is_interrupted or outcome.ending in (OutcomeKind.UNFIT, OutcomeKind.NO_RESOURCES)
-        console.has_left = is_alone and console.has_peers
+        affects_only_this_node = is_interrupted or outcome.ending in (
+            OutcomeKind.UNFIT,
+            OutcomeKind.NO_RESOURCES,
+        )
+        console.has_left = affects_only_this_node and console.has_peers
         if not self._state.was_spare:  # the workers can complete a step after an interruption
             console.step = self._hangs.last_step or 0
         if console.has_left or not console.is_stopped:
@@ -294,9 +347,9 @@ class EventReporter:
 
     def _show_witnessed(self) -> None:
         """Print a witnessed failure if the interruption was something else, such as a stop."""
-        text = self._witnessed
-        self._witnessed = ""
-        if text and (self._failure is None or self._failure.is_node_lost):
+        text = self._local_failure
+        self._local_failure = ""
+        if text and (self._interruption.failure is None or self._interruption.failure.is_node_lost):
             log_lines([event_line(None, f"While the workers were stopping, {text}")])
 
     def _hung_s(self, *, is_deadlock: bool = False) -> float:
@@ -314,14 +367,14 @@ class EventReporter:
         # ``new_nodes`` were not in the last round to its end, even if they are back under the same name.
         remaining = {node.name for node in round_.nodes} - {*round_.new_nodes}
         if hosts := self._isolated_hosts(round_, remaining):
-            self._report_isolation(*hosts)
+            self._console.add(self._interruption.add_isolation(*hosts))
             return
         if round_.nodes[round_.group_rank].name not in remaining:  # this node is the one that was missing
             return
         absences = dict(round_.absences)
         for name in sorted(self._unreported.keys() - remaining):
             # If the rendezvous has no entry, assume a loss only if the attempt has ended with a failure.
-            has_left_on_request = absences.get(name, self._failure is None)
+            has_left_on_request = absences.get(name, self._interruption.failure is None)
             if not has_left_on_request:
                 self._report_loss(name, f"{name} was lost: it did not rejoin the job")
 
@@ -345,26 +398,16 @@ class EventReporter:
         # With only two nodes, nothing shows on which side the network has failed.
         return sorted(members.values()) if len(evicted) == 1 else [members[stayed.pop()]]
 
-    def _report_isolation(self, host: str, peer: str = "") -> None:
-        failure = self._failure
-        text = f"{host} and {peer} lost contact" if peer else f"{host} was cut off from all other nodes"
-        is_cause = bool(failure and (failure.is_node_lost or self._has_lost_node or not self._has_cause))
-        self._console.add(Lost(text, failure.step if failure else None, host, is_cause, peer))
-        self._has_cause = True
-        self._has_lost_node = True
-        self._exit_summary = ""
-
     def _interrupt(self, event: Interrupted) -> None:
         """Report the attempt's interruption, unless it already has one."""
-        if not self._is_interrupted:
+        if not self._has_attempt_ended:
             self.poll()
-            self._is_interrupted = True
-            self._exit_summary = ""
+            self._has_attempt_ended = True
             event = event._replace(step=self._hangs.last_step)
-            self._failure = event if event.is_failure and not event.was_terminated else None
-            # A worker's failure or a hang may yet turn out to be the symptom of a lost node.
-            self._has_cause = not (event.awaits_diagnosis or event.is_hang)
-            self._has_lost_node = False
+            self._interruption = _Interruption(
+                failure=event if event.is_failure and not event.was_terminated else None,
+                is_cause_certain=not (event.awaits_diagnosis or event.is_hang),
+            )
             self._console.add(event)
 
     def _note_culprits(self, ranks: Sequence[int]) -> None:
@@ -372,7 +415,7 @@ class EventReporter:
 
         A node that does not rejoin after its own failure is not a further failure.
         """
-        self._has_cause |= bool(ranks)
+        self._interruption.is_cause_certain |= bool(ranks)
         for name in list(self._unreported):
             if set(ranks) & set(self._state.round.ranks_on(name)):
                 del self._unreported[name]
@@ -381,12 +424,7 @@ class EventReporter:
         if name not in self._unreported or self._has_departed(self._unreported[name]):
             return
         host = self._unreported.pop(name)
-        step = self._failure.step if self._failure else None
-        is_cause = self._failure is not None and not self._has_cause
-        self._console.add(Lost(why.replace(name, host), step, host, is_cause))
-        self._has_cause = True
-        self._has_lost_node = True
-        self._exit_summary = ""
+        self._console.add(self._interruption.add_loss(why.replace(name, host), host))
 
     def _hosts(self) -> dict[str, str]:
         """Return the host of each node by its name, which is a ``process_name`` in ProcGuard's rendezvous."""

@@ -1,23 +1,18 @@
 """``GroupLoop``: runs one group's workers until they succeed or fail permanently.
 
-``run`` feeds queued events to the state machine in ``machine``, and performs the resulting effects.
-Background threads make the blocking rendezvous calls, and enqueue worker exits, cancellations and signals.
+This loop is the *agent* of a *group*, this node's workers of one world. ``run`` takes events from a queue,
+``_handle`` passes them to ``GroupMachine``, and ``_perform`` carries out its effects. When a worker crashes:
 
-This loop is the group's *agent*, and a *round* is one attempt to run the workers. ``_open`` creates the
-components that do the actual work. ``_observe`` and ``_handle`` are the machine's input, and ``_perform``
-handles its output.
+1. ``_runner``, which owns the workers and their snapshots, posts ``WorkerEnded``.
+2. The machine answers ``ReportFailure``, which ``_calls`` sends to the rendezvous from its own thread, and
+   ``StopWorkers``. Before that stop, ``_monitor`` captures the stacks, from which it later names the culprit.
+3. Once the workers have exited, the machine answers ``Join``. ``_recovery`` adds its report on the attempt.
+4. ``Joined`` brings the next *round*, and the recovery policy's decision to restart, pause or end the job.
+5. The machine answers ``StartWorkers``. A warm restart is *on trial* until its first step: if it fails by
+   then, it is retried *cold*, with new processes.
 
-The *recovery policy* (``lighthouse.recovery``) decides whether and how a job without replicas restarts. A
-warm restart is *on trial* until its first step: if it fails by then, it is retried *cold*, with new
-processes. An *obstacle* is the reason why no restart is possible, or an empty string.
-
-A *group* is this node's workers of one world. The main components are:
-
-- ``_runner`` starts and stops the workers, and owns their snapshots and the standby.
-- ``_calls`` makes the rendezvous calls, and posts their results.
-- ``_monitor`` detects hangs. Its ``investigator`` finds the rank that caused a failure, its ``reporter``
-  informs the console and the report, and its ``hook`` is the code that is loaded into each worker.
-- ``_protection`` warns if the script saves nothing in ``--checkpoint-dir``.
+Before each event, ``_observe`` updates the facts on which the machine decides. An *obstacle* is the reason
+why no restart is possible, or an empty string.
 """
 
 from __future__ import annotations
@@ -116,9 +111,11 @@ class GroupLoop:
         self._run_id = self._rendezvous.run_id if self._rendezvous else plan.run_id
         self._run_id = self._run_id or f"run-{uuid4().hex[:12]}"
         self._stop_signals, self._forwarded_signals = handled_signals(plan)
-        self._hangs = SharedDetector(plan.progress_timeout, allow_rollback=bool(plan.replicas))
-        self._readiness = Readiness(plan.node_check, plan.node_check_timeout, link.environment)
+        self._hang_detector = SharedDetector(plan.progress_timeout, allow_rollback=bool(plan.replicas))
+        """Records the workers' steps. ``_monitor`` feeds it and acts on its alerts."""
+        self._user_checks = Readiness(plan.node_check, plan.node_check_timeout, link.environment)
         self._state = RoundState(WorkerGroup(spec))
+        """The current round, its workers and their exits."""
         self._machine = GroupMachine(plan)
         self._joined_round = self._state.round
         """During a pause, this is ahead of the workers' round."""
@@ -126,7 +123,7 @@ class GroupLoop:
         self._outcome: Outcome | None = None
         self._recovery: Recovery | None = None
         """None for a replica."""
-        self._search = CheckpointSearch()
+        self._checkpoint_search = CheckpointSearch()
         self._save_at = inf
         self._lighthouse_state = LighthouseState(self._state, self._console)
         self._wait_log = WaitLog()
@@ -176,9 +173,9 @@ class GroupLoop:
                         is_round_active=self._machine.phase in (Phase.RUNNING, Phase.FINISHED)
                     )
                     self._protection.check()
-                    self._link.report(self._state.round.number, self._hangs.last_step)
+                    self._link.report(self._state.round.number, self._hang_detector.last_step)
                     timeout_s = min(
-                        self._hangs.interval_s,
+                        self._hang_detector.interval_s,
                         self._log_long_wait(),
                         self._save_if_waiting(),
                         self._end_pause_if_due(),
@@ -187,6 +184,7 @@ class GroupLoop:
                     with contextlib.suppress(Empty):
                         event = self._inbox.get(timeout=timeout_s)
                     self._observe()
+                    self._fail_if_versions_conflict()
                     self._exchange_state()
                     self._handle(event)
                 self._finish(self._outcome)
@@ -215,13 +213,14 @@ class GroupLoop:
         events = EventLines(directory, console_fd, common)
         self._events = events
         stack.callback(events.close)
+        # With replicas, the launcher keeps the report and the status for all its groups.
         if not self._link.replica:
             self._console.recorder = stack.enter_context(
                 recording(str(CHECKPOINT_DIR.read(self._link.environment) or ""), state.is_writer)
             )
         exchange_values = getattr(self._rendezvous, "exchange_values", None)
         self._monitor = WorkerMonitor(
-            plan, state, self._hangs, directory, exchange_values, events, post, self._link, stack
+            plan, state, self._hang_detector, directory, exchange_values, events, post, self._link, stack
         )
         if not self._link.replica:
             facts = one_world_collector(plan, self._link, self._rendezvous)
@@ -234,16 +233,19 @@ class GroupLoop:
         self._runner = WorkerRunner(plan, state, preparation, events, post, stack)
         self._link.snapshots = self._runner.snapshots
         self._runner.snapshots.on_restart_request = lambda why: post(messages.RestartRequested(why))
+        # Warns if the script saves nothing in ``--checkpoint-dir``.
         self._protection = ProtectionWatch(
             plan, state, self._monitor.hook, self._runner.snapshots, self._console
         )
-        if not (plan.replicas or self._link.replica):
-            self._recovery = Recovery(plan, self._hangs, self._runner.snapshots, self._console)
+        is_one_world = not (plan.replicas or self._link.replica)
+        if is_one_world:
+            self._recovery = Recovery(plan, self._hang_detector, self._runner.snapshots, self._console)
             stack.callback(self._recovery.close)
             # Without ``--max-restarts``, a failed first round restarts only if there is saved state. Workers
             # can fail before they find an earlier launch's checkpoint, so search for it here.
-            if plan.checkpoint_dir and plan.resets_restarts:
-                self._search.start(plan.checkpoint_dir, lambda: post(messages.SearchEnded()))
+            has_default_max_restarts = plan.resets_restarts
+            if plan.checkpoint_dir and has_default_max_restarts:
+                self._checkpoint_search.start(plan.checkpoint_dir, lambda: post(messages.SearchEnded()))
         if uses_standby(plan):
             self._runner.use_standby(self._standby, self._preload or (), stack)
         return record
@@ -268,14 +270,14 @@ class GroupLoop:
             restart_count=self.restart_count,
         )
         self._calls = RendezvousCalls(
-            rendezvous, self._readiness, self._inbox.put, self._events, self._node_checks()
+            rendezvous, self._user_checks, self._inbox.put, self._events, self._node_checks()
         )
         self._calls.allow_exclusion(self._monitor.investigator.failure_origin, self._hand_over)
         self._step(event)
 
     def _node_checks(self) -> NodeChecks | None:
         plan = self._plan
-        commands = self._readiness.commands
+        commands = self._user_checks.commands
         if not plan.builtin_checks:
             return None
         hardware = Hardware(self._link.environment, plan.nproc_per_node, commands, plan.node_check_timeout)
@@ -285,11 +287,17 @@ class GroupLoop:
         return NodeChecks(hardware, commands, job, rendezvous, investigator.lacks_culprit)
 
     def _finish(self, outcome: Outcome) -> None:
-        """Diagnose a failure, leave the rendezvous, and report the outcome."""
+        """Diagnose a failure, leave the rendezvous, and report the outcome.
+
+        The reporter first gets the cause (``diagnosed``), then prints its pending lines after the workers'
+        last output (``end``), and finally records the result (``concluded``).
+        """
         is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not self._is_stop_requested
         # With replicas, ``node.machine`` may restart an agent whose result is not final.
         has_final_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
-        self._link.report(self._state.round.number, self._hangs.last_step, has_final_result=has_final_result)
+        self._link.report(
+            self._state.round.number, self._hang_detector.last_step, has_final_result=has_final_result
+        )
         if outcome.ending is OutcomeKind.FAILED:
             # Wait for the evidence of other nodes only if a canceled round has told them of the failure.
             is_known_to_all = bool(self._rendezvous and self._rendezvous.cancel_reason())
@@ -303,7 +311,7 @@ class GroupLoop:
         self._monitor.reporter.end(has_error_report=outcome.ending in (OutcomeKind.FAILED, OutcomeKind.UNFIT))
         if outcome.ending is OutcomeKind.SUCCEEDED:
             self._runner.snapshots.record_success()
-            self._protection.check_final_step(self._hangs.last_step or 0)
+            self._protection.check_final_step(self._hang_detector.last_step or 0)
         self._protection.check(has_finished=outcome.ending is OutcomeKind.SUCCEEDED)
         if isinstance(self._calls.error, (RendezvousTimeout, LighthouseUnreachable)):
             self._console.start_error = outcome.text
@@ -342,10 +350,9 @@ class GroupLoop:
         if (left_s := self._save_at - time.monotonic()) > 0:
             return left_s
         self._save_at = inf
-        # The argument names the ranks that the job has lost, not those to save. This node's ranks are lost if
-        # the job has continued without it.
+        # A node that has trained and is now a spare was replaced, so the job has lost its ranks.
         own = [worker.global_rank for worker in self._state.group.workers]
-        self._runner.snapshots.save(own if self._state.was_spare else ())
+        self._runner.snapshots.save(lost=own if self._state.was_spare else ())
         return inf
 
     def _end_pause_if_due(self) -> float:
@@ -391,7 +398,8 @@ class GroupLoop:
         Runs on another thread. With ``is_stop``, the launcher overrides ``--forward-signals``.
         """
         if self._plan.forwards_preemption and self._machine.phase in (Phase.JOINING, Phase.PAUSED):
-            # A spare has no workers to stop it, and would keep the allocation from being requeued.
+            # The scheduler's signal normally makes the workers save and exit, which ends this agent. With no
+            # workers, stop directly, or the allocation would never be requeued.
             self._inbox.put(
                 messages.Signaled(signal.SIGTERM if number in self._forwarded_signals else number)
             )
@@ -449,17 +457,27 @@ class GroupLoop:
         status = _STATUS_BY_EXIT_KIND.get(exit_.kind, "FAILED")
         self._events.status(status, worker, exit_code=exit_.code, signal=exit_.signal, text=exit_.text)
         # A warm start can make a worker crash, which is not the host's failure. SIGKILL comes from outside.
-        if not self._runner.has_killed and (
-            exit_.signal == "SIGKILL" or not self._machine.observed.is_on_trial
-        ):
+        may_be_due_to_fork = self._machine.observed.is_on_trial and exit_.signal != "SIGKILL"
+        if not (self._runner.has_killed or may_be_due_to_fork):
             self._monitor.reporter.exited(worker.global_rank, exit_)
         self._step(messages.WorkerExited(worker.local_rank, exit_))
         self._write_record()
 
     def _observe(self) -> None:
         """Tell the state machine about the round, and the hang detector whether a restart is allowed."""
+        self._machine.observed = self._collect_facts()
+        obstacle = self._machine.restart_obstacle
+        self._observe_warm_restart(may_restart=not obstacle)
+        is_on_trial = self._machine.observed.is_on_trial
+        if is_on_trial:  # a cold retry counts toward no limit
+            obstacle = ""
+        with self._hang_detector as detector:
+            detector.restart_obstacle = obstacle or self._missing_evidence()
+            detector.is_on_trial = is_on_trial
+
+    def _collect_facts(self) -> messages.Observed:
         snapshots = self._runner.snapshots
-        with self._hangs as detector:
+        with self._hang_detector as detector:
             has_stepped = detector.last_step is not None
             steps = detector.steps
         is_stop_requested = self._is_stop_requested
@@ -469,14 +487,14 @@ class GroupLoop:
             drain = self._calls.pending_drain(are_workers_stopping=is_stop_requested)
         if self._recovery:
             self._recovery.observe()
-        is_searching = self._search.is_pending
-        self._machine.observed = messages.Observed(
-            has_stepped,
-            steps.stalled_count_after_failure,
-            steps.high_water_mark,
-            # The machine only asks whether missing state forbids a restart, so skip the lookup if it cannot.
+        is_searching = self._checkpoint_search.is_pending
+        return messages.Observed(
+            has_stepped=has_stepped,
+            stalled_restarts_on_failure=steps.stalled_count_after_failure,
+            highest_step=steps.high_water_mark,
+            # False forbids a restart, so this is also True if the restart needs no saved state.
             has_snapshot=not self._machine.needs_snapshot
-            or self._search.may_resume
+            or self._checkpoint_search.may_resume
             or snapshots.has_saved(has_stepped=has_stepped),
             is_stop_requested=is_stop_requested,
             drain=drain,
@@ -484,21 +502,16 @@ class GroupLoop:
             reached_limit=self._recovery.reached_limit if self._recovery else "",
             is_searching=is_searching,
         )
-        obstacle = self._machine.restart_obstacle
-        # ``difference`` describes how forked workers have found themselves to differ from new processes. The
-        # machine gives it as the reason for a cold retry.
+
+    def _observe_warm_restart(self, *, may_restart: bool) -> None:
         if warm := self._runner.warm:
-            warm.observe(has_stepped=has_stepped, may_restart=not obstacle)
+            warm.observe(has_stepped=self._machine.observed.has_stepped, may_restart=may_restart)
             self._machine.observed = self._machine.observed._replace(
                 is_on_trial=warm.policy.is_on_trial, warm_difference=warm.facts.difference
             )
-            if warm.policy.is_on_trial:  # a cold retry counts toward no limit
-                obstacle = ""
-        with self._hangs as detector:
-            detector.restart_obstacle = obstacle or self._missing_evidence()
-            detector.is_on_trial = self._machine.observed.is_on_trial
-        # Fail if the workers reach no first step while the nodes run different ProcGuard versions.
-        if self._recovery and (conflict := self._recovery.release_conflict()):
+
+    def _fail_if_versions_conflict(self) -> None:
+        if self._recovery and (conflict := self._recovery.check_mixed_versions()):
             self._step(messages.NotStarted(conflict, OutcomeKind.FAILED))
 
     @property
@@ -508,7 +521,7 @@ class GroupLoop:
     def _exchange_state(self) -> None:
         """Send the lighthouse the latest step and the mirrors, and learn whether this node is a spare."""
         if isinstance(self._rendezvous, LighthouseRendezvous):
-            step = self._hangs.last_step if self._machine.phase is Phase.RUNNING else None
+            step = self._hang_detector.last_step if self._machine.phase is Phase.RUNNING else None
             self._lighthouse_state.exchange(self._rendezvous, self._runner.snapshots, step)
 
     def _missing_evidence(self) -> str:
@@ -528,7 +541,7 @@ class GroupLoop:
         ranks = {worker.id: worker.global_rank for worker in group.workers if worker.id}
         next_ranks = [worker.global_rank for worker in assign_ranks(round_, group.spec.local_world_size)]
         self._monitor.liveness.begin_round()
-        with self._hangs as detector:
+        with self._hang_detector as detector:
             return detector.begin_round(round_.restart_count, ranks, next_ranks)
 
     def _step(self, event: messages.Event) -> None:

@@ -1,4 +1,4 @@
-"""Decides when a group's workers start, stop and restart. Does no I/O.
+"""Decides when a group, this node's workers of one world, starts, stops and restarts. Does no I/O.
 
 ``loop`` passes *events* to ``GroupMachine.step``, and performs the *effects* that it returns. Without
 replicas, each round comes with a ``Decision`` of the recovery policy. The limits on a replica's restarts are
@@ -13,9 +13,15 @@ joins or leaves, or when another node's workers fail. Cancellation does not coun
 answered whether a restart is allowed, which happens in either order.
 
 ``phase`` drives the decisions, while ``state`` is the ``WorkerState`` that torch's API shows. A warm restart
-is *on trial* until its first step. The *search* looks for an earlier launch's checkpoint (see
-``checkpoint_search``). With ``plan.resets_restarts``, the user has not set ``--max-restarts``, and only
-consecutive restarts without a step count.
+is *on trial* until its first step. The *search* looks for an earlier launch's checkpoint.
+
+A replica has three limits. ``restart_obstacle`` predicts them, so that workers that may only be slow are not
+stopped without a restart to follow. ``_charge_restart`` enforces the last two once a round has formed.
+
+- An explicit ``--max-restarts`` (``plan.total_restarts``) counts all failures.
+- Without it (``plan.resets_restarts``), ``_budget`` counts consecutive restarts that complete no step at all.
+- ``--stalled-restarts`` counts consecutive restarts that reach no *new* step, such as those that resume at
+  step 100 and always crash at step 105.
 """
 
 from __future__ import annotations
@@ -85,6 +91,15 @@ class Phase(Enum):
     """Between ``JOINING`` and ``RUNNING``: the round has formed, but its workers start later."""
 
 
+class _Restart(Enum):
+    """Whether the workers may restart once they have stopped."""
+
+    ALLOWED = auto()
+    DENIED = auto()
+    UNDECIDED = auto()
+    """Waiting for the search, or for the answer to ``ReportFailure`` or ``RetryCold``."""
+
+
 def _retryable_failure(event: Event) -> str:
     """Describe a failure that new processes might not have, or return an empty string.
 
@@ -116,8 +131,7 @@ class GroupMachine:
         self._running: set[int] = set()
         self._is_stopped = True
         self._was_signaled = False
-        self._may_restart: bool | None = True
-        """None while ``ReportFailure`` is pending or postponed."""
+        self._restart = _Restart.ALLOWED
         self._postponed_report: ReportFailure | None = None
         """A failure that allows a restart only if the search finds a checkpoint."""
         self._outcome: Outcome | None = None
@@ -178,7 +192,7 @@ class GroupMachine:
                 if self.phase is Phase.PAUSED:
                     yield self._start_workers()
             case FailureReported():
-                self._may_restart = answer.may_restart
+                self._restart = _Restart.ALLOWED if answer.may_restart else _Restart.DENIED
                 yield from self._restart_or_end()
             case WorkersStopped():
                 yield from self._workers_stopped(answer)
@@ -190,9 +204,10 @@ class GroupMachine:
 
     @property
     def needs_snapshot(self) -> bool:
-        """Whether restarts are only the default of ``--checkpoint-dir``, and none has happened yet.
+        """Whether a restart requires saved state.
 
-        Without a snapshot, such a restart would train from the beginning.
+        ``--checkpoint-dir`` enables restarts without ``--max-restarts``. But if the first attempt has saved
+        nothing, a restart would train from the beginning, which the user has not asked for.
         """
         return self._plan.resets_restarts and not self._plan.replicas and self._round.number <= 1
 
@@ -201,11 +216,10 @@ class GroupMachine:
         """Why the group would fail if its workers were stopped now, or an empty string."""
         plan = self._plan
         observed = self.observed
-        # Without replicas, the recovery policy applies the limits. The rest of this method is for replicas.
-        if self._round.decision is not None:
+        is_one_world = self._round.decision is not None
+        if is_one_world:  # the recovery policy applies the limits
             option = "--max-restarts" if self._lacks_snapshot() else observed.reached_limit
             return f"{option} allows no further restart" if option else ""
-        # A *stalled* restart has reached no new step. The limit 0 turns this check off.
         if 0 < plan.stalled_restarts <= observed.stalled_restarts_on_failure:
             return "--stalled-restarts allows no further restart"
         if observed.has_job_ended:
@@ -218,8 +232,8 @@ class GroupMachine:
     def _lacks_snapshot(self) -> bool:
         return self.needs_snapshot and not self.observed.has_snapshot
 
-    def _count_restart(self, event: Joined) -> str:
-        """Return why the new round must not start, or an empty string."""
+    def _charge_restart(self, event: Joined) -> str:
+        """Count a new round toward the limits. Return why it must not start, or an empty string."""
         if (decision := event.round.decision) is not None:
             return decision.reason if decision.ends_job else ""
         observed = self.observed
@@ -246,7 +260,7 @@ class GroupMachine:
     def _joined(self, event: Joined | Adopted) -> Iterator[Effect]:
         if self.phase is not Phase.JOINING:
             return
-        self.refusal = self._count_restart(event) if isinstance(event, Joined) else ""
+        self.refusal = self._charge_restart(event) if isinstance(event, Joined) else ""
         if self.refusal:
             yield self._end(Outcome(OutcomeKind.FAILED, self.refusal))
             return
@@ -336,12 +350,12 @@ class GroupMachine:
         if not may_restart:
             self._outcome = Outcome(OutcomeKind.FAILED, text)
         elif self._lacks_snapshot() and self.observed.is_searching:
-            self._may_restart = None
+            self._restart = _Restart.UNDECIDED
             self._postponed_report = ReportFailure(text, kind, origin)
         elif self._lacks_snapshot():
-            self._may_restart = False
+            self._restart = _Restart.DENIED
         else:
-            self._may_restart = None
+            self._restart = _Restart.UNDECIDED
             # Report the failure before stopping the workers, because workers on other nodes are blocked in a
             # collective until the round is canceled.
             yield ReportFailure(text, kind, origin)
@@ -354,7 +368,7 @@ class GroupMachine:
         if report is None or self._outcome is not None:
             return
         if self._lacks_snapshot():
-            self._may_restart = False
+            self._restart = _Restart.DENIED
             yield from self._restart_or_end()
         else:
             yield report
@@ -362,7 +376,7 @@ class GroupMachine:
     def _retry_cold(self, why: str) -> Iterator[Effect]:
         """Restart in new processes, because forking them from the standby may have caused the failure."""
         self.phase = Phase.STOPPING
-        self._may_restart = None
+        self._restart = _Restart.UNDECIDED
         text = f"the warm restart failed ({why}), so it is retried cold"
         yield RetryCold()
         yield ShowCancellation(RoundCanceled(text, is_cold_retry=True))
@@ -388,14 +402,14 @@ class GroupMachine:
             return
         if self._outcome is not None:
             yield self._end(self._outcome)
-        elif self._may_restart:
+        elif self._restart is _Restart.ALLOWED:
             if self._failure:
                 yield Log(f"Restarting all workers after a failure: {self._failure}")
             self.phase = Phase.JOINING
             self.state = WorkerState.STOPPED
             self._failure = ""
             yield Join()
-        elif self._may_restart is not None:
+        elif self._restart is _Restart.DENIED:
             yield self._end(Outcome(OutcomeKind.FAILED, self._failure))
 
     # --- shutdown ---

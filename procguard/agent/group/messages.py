@@ -44,16 +44,20 @@ class Observed(NamedTuple):
 
     has_stepped: bool = False
     stalled_restarts_on_failure: int = 0
-    """The most that the next ``Joined.stalled_restarts`` would be if the workers failed now."""
+    """The consecutive restarts without a new step, including this attempt if it failed now."""
     highest_step: int = -1
     has_snapshot: bool = True
+    """False only if a restart needs saved state, and there is none."""
     is_stop_requested: bool = False
     """Whether the workers have announced that they are exiting on request."""
     has_job_ended: bool = False
     drain: RoundCanceled | None = None
     """Set if an operator drains a node. Workers that exit on request are then restarted."""
     is_on_trial: bool = False
-    """Whether a warm start could be the cause of a failure now. See ``workers.warm_policy``."""
+    """Whether the workers are *warm* (forked from the standby), and have yet to complete a step.
+
+    The fork could then be the cause of a failure, which is therefore retried *cold*, in new processes.
+    """
     warm_difference: str = ""
     """How warm workers have found themselves to differ from new processes, if they have."""
     reached_limit: str = ""
@@ -135,14 +139,14 @@ class WorkerHangs:
 
 @dataclass(frozen=True, slots=True)
 class RestartRequested:
-    """A worker's weights are NaN. It waits for ``AnswerRestart``, and can continue without a restart."""
+    """A worker's weights are NaN, so it asks to go back to saved state, and waits for ``AnswerRestart``."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class FailureReported:
-    """The result of ``ReportFailure``."""
+    """The result of ``ReportFailure`` or ``RetryCold``."""
 
     may_restart: bool
 
@@ -240,7 +244,11 @@ class StopWorkers:
 
 @dataclass(frozen=True, slots=True)
 class AnswerRestart:
-    """Answer ``RestartRequested``. Without an ``obstacle``, the worker exits because of ``failure``."""
+    """Answer ``RestartRequested``.
+
+    ``obstacle`` is why no restart is possible, such as a reached limit. The worker then keeps running with
+    the weights that it has. Without one, it exits, and the report records ``failure``.
+    """
 
     obstacle: str = ""
     failure: str = ""

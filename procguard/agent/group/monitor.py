@@ -3,6 +3,14 @@
 A *round* is one attempt to run the workers on all nodes. ``WorkerMonitor`` connects the detectors in
 ``agent.hangs`` to ``GroupLoop``. They post a ``Hang`` if one worker exceeds a timeout, and a ``Stall`` if the
 whole world makes no progress. This module turns both into the state machine's ``WorkerHangs``.
+
+- ``hook`` is the code inside each worker that reports its collectives, stacks and exceptions.
+- ``liveness`` passes the workers' reports to the detector, ``hangs``. It posts a ``Hang`` for an expired
+  torchelastic timer, or for a worker that is stuck in the kernel.
+- ``hangs`` measures the time without progress. ``IdleTimeExchange`` adds the progress of other nodes.
+- ``investigator`` turns the detector's alerts into a ``Stall``, and finds the culprit.
+- ``WorldWatch`` proves a deadlock before any timeout expires, and finds slow ranks.
+- ``reporter`` informs the console and the job's report.
 """
 
 from __future__ import annotations
@@ -163,15 +171,15 @@ class WorkerMonitor:
         # A broken link is a pair of nodes that cannot reach each other. It is reported as the failure's
         # origin, so that the lighthouse can replace one end with a spare.
         is_repeated = stall.diagnosis.summary == self.investigator.previous_summary
-        if broken_links and is_repeated and self._hangs.last_step is None:
+        if broken_links and is_repeated and self._hangs.last_step is None:  # no step since the restart
             # Neither end could be replaced, so wait for the link instead of using up the restarts.
             return None
         # If no local rank is blamed, all of them count as hung.
         hung = [rank for rank in running if workers[rank].global_rank in stall.diagnosis.culprits] or running
         for rank in hung:
             self._state.mark_hung(rank, stall.why, timer_expired=False)
-        # Empty text only looks up an existing dump. Prefer that one, which was taken before the timeout.
-        path = self._state.save_stacks(min(hung), "") or self._state.save_stacks(
+        # Prefer the dump that was taken before the timeout.
+        path = self._state.saved_stacks(min(hung)) or self._state.save_stacks(
             min(hung), stall.diagnosis.details
         )
         text = "; ".join(part for part in (f"the workers {stall.why}", stall.diagnosis.summary) if part)

@@ -40,7 +40,11 @@ NO_BUFFERS = (
 
 
 class Recovery:
-    """Follows the attempts of a job without replicas. Use it only from the agent's thread."""
+    """Follows the attempts of a job without replicas. Use it only from the agent's thread.
+
+    The calls for one attempt are ``joined``, perhaps ``begin_pause``, ``workers_starting``, many times
+    ``observe``, perhaps ``nan_found``, ``workers_stopping``, ``workers_stopped``, and ``final_report``.
+    """
 
     def __init__(
         self, plan: JobPlan, hangs: SharedDetector, snapshots: SnapshotServer, console: LaunchConsole
@@ -74,6 +78,7 @@ class Recovery:
         with self._hangs as detector:
             step = detector.last_step
             steps = detector.steps
+            # A script that reports no steps can show progress by renewing a torchelastic watchdog timer.
             report = report._replace(has_timers=steps.has_timers, has_renewed_timer=steps.has_renewed_timer)
         if step is not None and step >= 0 and step != report.last_step:
             self._first_step_at = min(self._first_step_at, now)
@@ -91,12 +96,14 @@ class Recovery:
         self._report = self._report._replace(has_nan=True)
 
     def workers_stopped(self) -> None:
-        """Record whether the attempt has loaded a snapshot, and keep trusting that snapshot.
+        """Record whether the attempt has loaded a snapshot and then completed no step.
 
-        Only the policy may distrust a snapshot, so what the launcher saves next is the newest one.
+        After repeated failures of that kind, the policy *distrusts* the snapshot, and the workers load older
+        state. Until it does, the snapshot stays trusted, so that the launcher can still write it to disk.
         """
-        # ``set_trust`` returns whether a snapshot was loaded, but led to no step.
-        has_resumed = self._snapshots.set_trust(is_trusted=True) and self._snapshots.has_begun_resume
+        was_loaded_without_step = self._snapshots.set_trust(is_trusted=True)
+        # The policy reads ``has_resumed`` only for an attempt without a step.
+        has_resumed = was_loaded_without_step and self._snapshots.has_begun_resume
         self._report = self._report._replace(has_resumed=has_resumed)
 
     @property
@@ -104,8 +111,11 @@ class Recovery:
         """The option that would end the job if the workers failed now, or an empty string."""
         return limit_on_failure(self.decision, self._report, self._round.restart_count if self._round else 0)
 
-    def release_conflict(self) -> str:
-        """Return an error if the running workers seem stuck because their nodes have different releases."""
+    def check_mixed_versions(self) -> str:
+        """Return an error if the workers seem stuck because their nodes run different ProcGuard versions.
+
+        Call this regularly. The time for a first step counts from the first call after the workers' imports.
+        """
         mismatch = self._round.release_mismatch if self._round else ""
         # ``has_request`` means that a worker has named its checkpoint directory, so its imports are done.
         if not (mismatch and self._snapshots.has_request) or self._report.last_step is not None:
@@ -155,10 +165,12 @@ class Recovery:
             return Decision()
         attempt = Attempt(
             self.decision,
-            {"": self._report},
+            {"": self._report},  # by node name, which does not matter for a single report
             self._round.restart_count,
             has_failed=round_.restart_count > self._round.restart_count,
+            # This round repeats a failed warm restart with new processes.
             has_failed_warm=round_.purpose == COLD_RETRY,
+            # Several nodes that each decide alone may disagree, which rules out some measures.
             is_decision_shared=len(round_.nodes) == 1,
         )
         return decide(attempt, Cluster()).decision

@@ -73,9 +73,9 @@ class WorkerRunner:
             )
         )
         self._stop = messages.StopWorkers("")
-        self._kill_at = -inf
+        self._grace_ends_at = -inf
         """The monotonic time at which a stop in progress escalates to SIGKILL."""
-        self._killed_at = inf
+        self._first_sigkill_at = inf
         """The earliest monotonic time at which the launcher may have sent SIGKILL in this round."""
 
     def _close_snapshots(self) -> None:
@@ -128,7 +128,7 @@ class WorkerRunner:
         """Flush the previous round's output, and assign the workers their ranks and log files."""
         self.output.end_round()
         self.snapshots.has_begun_resume = False
-        self._killed_at = inf
+        self._first_sigkill_at = inf
         self._events.begin_round(group_rank=round_.group_rank, agent_restarts=round_.restart_count)
         with self._events.duration("ASSIGN_WORKER_RANKS"):
             self._state.begin(round_, self.preparation.files(round_))
@@ -163,7 +163,7 @@ class WorkerRunner:
         """Signal the workers, and post ``WorkersStopped`` once they exit. ``began_at`` is Unix time."""
 
         def on_stopped(unkillable: list[int]) -> None:
-            self._kill_at = -inf
+            self._grace_ends_at = -inf
             duration_ms = round((time.time() - began_at) * 1000, 3)
             self._events.status("STOPPED", duration_ms=duration_ms, because=stop.reason)
             self._post(messages.WorkersStopped(tuple(unkillable)))
@@ -176,25 +176,25 @@ class WorkerRunner:
             timeout_s = max(self._plan.shutdown_timeout, DRAIN_TIMEOUT_S)
         self._stop = stop
         now = time.monotonic()
-        if now >= self._kill_at:  # a repeated stop request does not postpone SIGKILL
-            self._kill_at = now + timeout_s
-        self._killed_at = min(self._killed_at, now + timeout_s)
+        if now >= self._grace_ends_at:  # a repeated stop request does not postpone SIGKILL
+            self._grace_ends_at = now + timeout_s
+        self._first_sigkill_at = min(self._first_sigkill_at, now + timeout_s)
         if not stop.awaits_step:
             self.snapshots.before_workers_stop(is_final=stop.is_final)
         self.workers.begin_stop(Stop(reason, stop.reason), timeout_s, on_stopped, signal=stop.signal)
 
     def kill(self) -> None:
-        self._killed_at = time.monotonic()
+        self._first_sigkill_at = time.monotonic()
         self.workers.kill(Stop(StopReason.SHUTDOWN, "the agent received a second stop signal"))
 
     @property
     def has_killed(self) -> bool:
         """Whether a worker's SIGKILL in this round may have come from the launcher."""
-        return time.monotonic() >= self._killed_at
+        return time.monotonic() >= self._first_sigkill_at
 
     def describe_pending_stop(self) -> str:
         """Describe the workers that have yet to exit. Return "" if no stop is in progress."""
-        if (left_s := self._kill_at - time.monotonic()) <= 0:
+        if (left_s := self._grace_ends_at - time.monotonic()) <= 0:
             return ""
         ranks = ", ".join(map(str, self._state.pids))
         remaining = f"local rank {ranks}" if ranks else "child processes of the workers"
