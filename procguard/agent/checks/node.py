@@ -85,14 +85,16 @@ class NodeChecks:
         if self._job and not failures(findings):  # a single node needs no network
             findings += hardware.check_ports()
         if has_failed and hardware.gpu_uuids and not failures(findings):
-            findings += hardware.check_product()
+            findings += hardware.check_product()  # a matrix multiplication on each GPU, which takes seconds
         if self._commands.is_stopped:
             return ""
         for finding in findings:
-            if finding.device == WHOLE_NODE and finding.check not in self._skipped:
+            could_not_run = finding.device == WHOLE_NODE
+            if could_not_run and finding.check not in self._skipped:
                 self._skipped.add(finding.check)
                 _log.warning("Skipped the %s check: %s", finding.check, finding.detail)
-        # Without hardware to check, only the all-reduces can have retired this machine.
+        # Ask even if all checks have passed, because the lighthouse may have retired this machine earlier.
+        # Without hardware to check, only the ring can have done that, so ask just before the first round.
         has_ring = self._rendezvous and self._rendezvous.limits.max_nodes >= rules.RING_NODES_MIN
         return self._decide(failures(findings)) if findings or (has_ring and not self._round) else ""
 
@@ -136,19 +138,25 @@ class NodeChecks:
         ``is_isolated`` means that the all-reduces have singled out this node, which needs no comparison.
         """
         reason = clipped("; ".join(map(str, failed)))
-        if job := self._job:
-            checks = tuple(sorted({finding.check for finding in failed}))
-            report = CheckReport(job.job_id, job.nodes, *self._identity(), checks, reason, 0.0, is_isolated)
-            answer = job.ask(report, self._commands)
-            if answer and answer.decision is CheckDecision.RETIRE:
-                reason = reason or answer.reason
-            elif failed and not is_isolated:
-                why = "most nodes fail the same check" if answer else "no lighthouse compares it with others"
-                _log.warning("This node stays in the job, because %s: %s", why, reason)
-                for finding in failed:
-                    self._hardware.ignore_port(finding.device)
-                return ""
-        return reason and f"{reason}. Repair the node, or pass --builtin-checks off"
+        job = self._job
+        if job is None:
+            return _with_hint(reason)
+        checks = tuple(sorted({finding.check for finding in failed}))
+        host, hardware = self._identity()
+        report = CheckReport(
+            job.job_id, job.nodes, host, hardware, checks, reason, waited_s=0.0, is_isolated=is_isolated
+        )
+        answer = job.ask(report, self._commands)
+        if answer and answer.decision is CheckDecision.RETIRE:
+            return _with_hint(reason or answer.reason)
+        if is_isolated:
+            return _with_hint(reason)
+        if failed:
+            why = "most nodes fail the same check" if answer else "no lighthouse compares it with others"
+            _log.warning("This node stays in the job, because %s: %s", why, reason)
+            for finding in failed:
+                self._hardware.ignore_port(finding.device)
+        return ""
 
     def _identity(self) -> tuple[str, tuple[str, ...]]:
         """Return the host and its hardware. A new container has another host name, but the same GPUs."""
@@ -157,6 +165,10 @@ class NodeChecks:
         if self._rendezvous:
             host = f"{host} ({self._rendezvous.address})"[:NAME_CHARS_MAX]
         return host, tuple(f"{boot_id}/{name}" for name in self._hardware.gpu_uuids[:NAMES_MAX] or [host])
+
+
+def _with_hint(reason: str) -> str:
+    return f"{reason}. Repair the node, or pass --builtin-checks off" if reason else ""
 
 
 class JobLink(NamedTuple):
@@ -187,7 +199,7 @@ class JobLink(NamedTuple):
 
 def find_job(rendezvous: LighthouseRendezvous | None, link: GroupLink) -> JobLink | None:
     """Return the link to the job's lighthouse, or None if there is none or the job has only one node."""
-    if link.job_nodes > 1:
+    if link.job_nodes > 1:  # with --replicas, where a rendezvous covers only one replica
         settings = TrainerSettings.read(link.environment)
 
         def connect() -> MemberTransport:
@@ -198,6 +210,6 @@ def find_job(rendezvous: LighthouseRendezvous | None, link: GroupLink) -> JobLin
 
         assert settings.job_id is not None
         return JobLink(settings.job_id, link.job_nodes, connect)
-    if rendezvous and rendezvous.limits.max_nodes > 1:
+    if rendezvous and rendezvous.limits.max_nodes > 1:  # without --replicas
         return JobLink(rendezvous.run_id, rendezvous.limits.min_nodes, rendezvous.connect)
     return None

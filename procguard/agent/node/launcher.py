@@ -1,7 +1,7 @@
 """``procguard-run --replicas``: joins the job, waits for a node rank, and then runs the node's ``loop``.
 
 A *spare* is a node without a rank. A node that loses its rank to a spare becomes a spare itself. A node is
-*late* if the user has named its launch, and that launch has already finished. It then exits without training.
+*late* if ``PROCGUARD_LAUNCH_ID`` names a launch that has already finished. It then exits without training.
 
 ``HostingThread`` finds or hosts the job's lighthouse, which assigns the node ranks and reports the *outcome*:
 how the job has ended. The outcome has a *departure* for each replica that has left, with its exit code.
@@ -65,7 +65,7 @@ def run_replicas(plan: JobPlan, console: LaunchConsole) -> int:
     with report_healthy(os.environ):
         if plan.external_lighthouse is not None:
             return _run_with_external_lighthouse(plan, console, plan.external_lighthouse)
-        while True:
+        while True:  # repeats after ``_JoinAgain``
             with _interruptible(plan) as pause:
                 outcome = finished_outcome(plan, pause) if plan.is_named_launch else None
             if outcome is not None:
@@ -95,32 +95,20 @@ def _run_with_external_lighthouse(plan: JobPlan, console: LaunchConsole, address
 
 def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread) -> int:
     """Run the replica groups of whichever node rank this node has, and wait as a spare while it has none."""
-
-    def pause_unless_late(seconds: float) -> None:
-        answer = None if hosting.state.has_joined else hosting.state.answer
-        if plan.is_named_launch and answer is not None and has_finished(answer.outcome):
-            raise _JoinAgain
-        pause(seconds)
-
-    while True:
+    while True:  # repeats if another node takes this one's rank
         with ExitStack() as stack:
             standbys: list[Standby] = []
             # A spare has no workers to forward a scheduler's signal to. It remembers the signal, so that it
             # does not resume a job that the scheduler has stopped.
-            ignored: set[int] = set()
-            with _interruptible(plan, ignored.add) as pause:
-                address = hosting.wait_until_joined(pause_unless_late)
-                name = hosting.state.job
-                if hosting.is_open_to_network and console.recorder is None:
-                    console.remark(OPEN_TO_ALL)
-                connect = partial(ZmqMemberTransport, address.host, address.port, hosting.keys)
-                console.lighthouse = Contact(address, connect, plan.run_id or name, is_separate=False)
-                console.recorder = hosting.recorder
-                _print_first_line(plan, console, address, is_serving=hosting.state.is_serving)
+            scheduler_signals: set[int] = set()
+            with _interruptible(plan, scheduler_signals.add) as pause:
+                address = hosting.wait_until_joined(partial(_pause_unless_late, plan, hosting, pause))
+                generated_id = hosting.state.job
+                _open_console(plan, console, hosting, address)
                 plan = replace(
                     plan,
-                    run_id=plan.run_id or name,
-                    launch_id=plan.launch_id or name,
+                    run_id=plan.run_id or generated_id,
+                    launch_id=plan.launch_id or generated_id,
                     key_file=hosting.key_file,
                 )
                 facts = stack.enter_context(closing(FactCollector(plan, hosting.recorder)))
@@ -128,17 +116,37 @@ def _run_with_rank(plan: JobPlan, console: LaunchConsole, hosting: HostingThread
                 facts.follow(
                     partial(ZmqMemberTransport, address.host, address.port, hosting.keys), plan.run_id
                 )
-                console.has_left = True  # a stop signal does not end the job while this node has no rank
+                # If a signal ends this wait, the console must report that a node has left, not that the job
+                # has stopped.
+                console.has_left = True
                 rank = _wait_for_rank(
                     hosting, pause, partial(_start_standbys, plan, address, standbys, stack)
                 )
                 console.has_left = False
             if rank is None:
                 assert hosting.state.outcome is not None
-                return _exit_as_spare(plan, hosting.state.outcome, console, was_signaled=bool(ignored))
+                return _exit_or_resume(
+                    plan, hosting.state.outcome, console, was_signaled=bool(scheduler_signals)
+                )
             ranked = replace(plan, node_rank=rank, is_rank_assigned=plan.node_rank is None)
             if (code := _run_groups(ranked, console, address, hosting, facts, standbys)) is not None:
                 return code
+
+
+def _pause_unless_late(plan: JobPlan, hosting: HostingThread, pause: Pause, seconds: float) -> None:
+    answer = None if hosting.state.has_joined else hosting.state.answer
+    if plan.is_named_launch and answer is not None and has_finished(answer.outcome):
+        raise _JoinAgain
+    pause(seconds)
+
+
+def _open_console(plan: JobPlan, console: LaunchConsole, hosting: HostingThread, address: Address) -> None:
+    if hosting.is_open_to_network and console.recorder is None:
+        console.remark(OPEN_TO_ALL)
+    connect = partial(ZmqMemberTransport, address.host, address.port, hosting.keys)
+    console.lighthouse = Contact(address, connect, plan.run_id or hosting.state.job, is_separate=False)
+    console.recorder = hosting.recorder
+    _print_first_line(plan, console, address, is_serving=hosting.state.is_serving)
 
 
 def _wait_for_rank(hosting: HostingThread, pause: Pause, on_spare: Callable[[], None]) -> int | None:
@@ -192,18 +200,18 @@ def _run_groups(
 
 def _exit_late(plan: JobPlan, outcome: OutcomeView, console: LaunchConsole) -> int:
     """Return the exit code of a node that has arrived after its launch finished."""
-    # The *deciders* are the replicas whose exit codes determine success. If none is known to be the main
-    # process, any that did not exit successfully may have been the one to save the model.
+    # The *deciders* are the main process's departures, or all departures if it is unknown. Only in that case
+    # is one not ``is_main``, and any that failed may have been the one to save the model.
     is_in_doubt = any(
         departure.exit_code != DONE and not departure.is_main for departure in deciders(outcome.departures)
     )
     if is_in_doubt or not has_succeeded(outcome.departures):
         _log.warning("%s", unsaved_warning(outcome, is_named_launch=True).text)
         return DO_NOT_RETRY
-    return _exit_as_spare(plan, outcome, console)
+    return _exit_or_resume(plan, outcome, console)
 
 
-def _exit_as_spare(
+def _exit_or_resume(
     plan: JobPlan, outcome: OutcomeView, console: LaunchConsole, *, was_signaled: bool = False
 ) -> int:
     """Report how the job has ended and return the exit code, or raise ``_JoinAgain`` to resume the job."""
@@ -251,7 +259,11 @@ def _interruptible(
 
 
 def _load_keys(plan: JobPlan) -> MemberKeys | None:
-    """Load the keys for authenticating to an external lighthouse. A single-node job may run without them."""
+    """Load the keys for authenticating to an external lighthouse. A single-node job may run without them.
+
+    If ``PROCGUARD_KEYS`` is a directory, it has a key per member name. The launcher can use that of any of
+    its replicas, or one under its own process name.
+    """
     path = TrainerSettings.read().keys
     for placement in plan.placements:
         with suppress(ConfigError):

@@ -105,7 +105,10 @@ class NodeLoop:
         """Return the exit code, or None if another node has taken this node's rank."""
         with stop_signals(self._on_signal, self._stop_signals | self._forwarded_signals):
             while True:
-                if hosting is not None and not self._follow(hosting):
+                if hosting is not None:
+                    self._follow(hosting)
+                # A spare gets the rank of a node that has been silent for too long.
+                if hosting is not None and hosting.state.rank != self._plan.node_rank:
                     self._stop_groups()  # without a report, because these groups are now another node's
                     return SIGNAL_BASE + signal.SIGTERM if self._is_stopping else None
                 for name in self._running:
@@ -125,7 +128,8 @@ class NodeLoop:
         self._console.step = self._machine.final_step
         self._console.has_left = effect.has_left
         self._console.is_stopped |= effect.code == STOPPED
-        # ``relaunch_step`` is the step of an older checkpoint, or None if the group has lost no snapshot.
+        # If a group could not save its last snapshot, ``relaunch_step`` is the older checkpoint from which
+        # the next launch would resume. Otherwise it is None.
         steps = [thread.link.console.relaunch_step for thread in self._threads.values()]
         if steps and None not in steps:  # one replica's checkpoint serves them all
             self._console.relaunch_step = max(filter(None, steps), default=0)
@@ -142,23 +146,22 @@ class NodeLoop:
     def _departure_file(self, name: str) -> Path:
         return self._directory / f"{name}.departure"
 
-    def _follow(self, hosting: HostingThread) -> bool:
-        """Pass on what is known about the lighthouse's host. Return False if this node has lost its rank.
-
-        If the lighthouse has exited, its last outcome is *inherited* from the checkpoint directory.
-        ``NodeMachine`` documents the other attributes.
-        """
+    def _follow(self, hosting: HostingThread) -> None:
+        """Exchange facts with the state machine that decides which node hosts the lighthouse."""
         state = hosting.state
+        # The lighthouse considers which nodes hold the newest state when it assigns node ranks.
         state.held_step = self._machine.held_step
+        # These delay the exit: the host leaves last, and a success must first reach the checkpoint directory.
         self._machine.hosts_lighthouse = state.is_serving
         self._machine.awaits_recorded_success = state.awaits_recorded_success
+        # A faulty host may leave early if another node can host, and no --node-rank keeps a spare out.
         self._machine.has_successor = self._plan.is_rank_assigned and bool(
             state.answer and state.answer.has_successor
         )
+        # A lighthouse that is gone has left the job's outcome in the checkpoint directory.
         if state.inherited_outcome is not None and state.inherited_outcome != self._inherited:
             self._inherited = state.inherited_outcome
             self._machine.inherit(self._inherited)
-        return state.rank == self._plan.node_rank
 
     def _stop_groups(self) -> None:
         deadline = time.monotonic() + self._machine.stop_timeout_s
@@ -235,14 +238,14 @@ class NodeLoop:
         departure_file = self._departure_file(name)
         variables = group_variables(plan, placement, self._lighthouse, os.environ)
         link = GroupLink(
-            name,
-            variables | {"PROCGUARD_DEPARTURE_FILE": str(departure_file), NARRATED.name: "1"},
-            self._streams[name],
-            self._processes,
-            LaunchConsole(relay=partial(self._group_console.post, name)),
-            departure_file,
-            plan.max_nodes,
-            plan.gpus.index(placement.gpus[0]) if placement.gpus else 0,
+            replica=name,
+            variables=variables | {"PROCGUARD_DEPARTURE_FILE": str(departure_file), NARRATED.name: "1"},
+            streams=self._streams[name],
+            processes=self._processes,
+            console=LaunchConsole(relay=partial(self._group_console.post, name)),
+            departure_file=departure_file,
+            job_nodes=plan.max_nodes,
+            first_gpu=plan.gpus.index(placement.gpus[0]) if placement.gpus else 0,
         )
         self.links[name] = link
         own_plan = group_plan(plan, placement, self._lighthouse)
@@ -258,6 +261,11 @@ class NodeLoop:
             thread.link.has_job_ended = self._machine.forbids_restarts
 
     def _check_join_timeout(self, reporter: Reporter) -> None:
+        """Explain and limit the wait before the first agent starts.
+
+        Any reply with an outcome starts the agents. The lighthouse withholds the outcome only if the job has
+        finished, and it cannot tell whether this node is late or begins another launch.
+        """
         now = time.monotonic()
         if self._machine.has_started or self._is_stopping:
             return

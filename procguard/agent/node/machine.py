@@ -1,22 +1,19 @@
 """Decides which replica groups run on this node, and the node's exit code. Does no I/O.
 
-Each group has an *agent*, the thread that runs its workers and restarts them. This machine restarts an agent
-only if the agent itself fails, or if the job continues after it had appeared to end.
+``NodeLoop`` sends ``report()`` to the lighthouse, passes the reply to ``receive``, and calls ``step``. The
+reply's ``record`` is a *view* of the whole job: its outcome, and a *departure* for each group that has left.
+In a job of two nodes with one replica each, node 1 sees:
 
-The launcher reports the state of its groups to the lighthouse (the quorum server). The lighthouse replies
-with the job's *outcome*: its progress, and whether it has ended. If the lighthouse is unreachable, the
-launcher falls back on the last outcome that it received.
+1. The first reply shows that the job is running, so it starts its group's *agent*. That thread restarts
+   failed workers itself. This machine restarts only a failed agent (``_handle_exit``).
+2. Training completes. The outcome is ``FINISHED``, and *final*: restarted replicas must not train.
+3. Its own agent exits with 0, but the *main process* on node 0 is still saving the model (``awaits_main``).
+4. That process exits with 0 (``has_succeeded``). Only now does node 1 exit with 0 too (``_exit_code``).
 
-A job can appear to have ended and then continue, for example if one replica leaves early or the script has
-several training phases. A group that stops because the job appears to have ended is therefore only *on hold*.
+An outcome can be taken back, for example if one replica has left early or the script has several training
+phases. A group that stops because the job appears to have ended is therefore only *on hold*.
 
-A *departure* records why and at which step a group has left the job. The *main process* is the one that saves
-the final model, so a job that has finished training succeeds only once that process has exited successfully.
-
-A *final* outcome is one that the job is not expected to continue from. The *deciders* are the departures
-whose exit codes determine success (see ``lighthouse.outcome.record``). An *obsolete* group was restarted, but
-the job has ended without it. In a *named launch*, a scheduler has set the launch ID, and may replace a node
-that fails.
+If the lighthouse stops replying, the node computes the view from the last one and from its own groups.
 """
 
 from __future__ import annotations
@@ -70,6 +67,8 @@ MULTI_NODE_TIMEOUT_S = 60.0
 
 Multi-node jobs wait longer, because only the lighthouse knows the state of the other nodes.
 """
+LOCAL_EPOCH = 0
+"""Marks a status that this node has computed, because the lighthouse is unreachable."""
 AGENT_EXIT_GRACE_S = 5.0
 LATE_EXIT_S = 10.0
 """Log the replicas that are still running this long after the job has finished."""
@@ -115,12 +114,19 @@ Effect = StartAgent | StopAgent | Log | Exit
 
 
 class _State(Enum):
+    """The state of a group's agent.
+
+    ``PENDING -> RUNNING [-> STOPPING] -> EXITED``, and then ``RUNNING``, ``ON_HOLD`` or ``DONE``.
+    """
+
     PENDING = auto()
     RUNNING = auto()
     STOPPING = auto()
+    """The group is *obsolete*: it was restarted, but the job has ended without it."""
     EXITED = auto()
     """The agent has exited, and the launcher has not yet decided whether to restart it."""
     ON_HOLD = auto()
+    """The agent starts again if the job continues."""
     DONE = auto()
     """The agent is not running and will not be restarted. This does not imply success."""
 
@@ -140,6 +146,42 @@ class _Group:
     """The departure with which the group completed training, until it exits successfully."""
 
 
+class _JobNews:
+    """Logs what the lighthouse reports about the job, each fact once."""
+
+    def __init__(self) -> None:
+        self.lost_steps_at_start = 0
+        self._lost_steps_logged = 0
+        self._remarks: tuple[str, ...] = ()
+        self._log_late_at: float | None = None
+
+    def begin(self, first: OutcomeView) -> None:
+        self.lost_steps_at_start = first.lost_steps
+        self._lost_steps_logged = first.lost_steps
+
+    def lost_steps(self, view: OutcomeView) -> Iterator[Log]:
+        if view.lost_steps > self._lost_steps_logged:
+            steps = counted(view.lost_steps - self._lost_steps_logged, "step")
+            yield Log(f"The job lost {steps}: it {view.last_loss}")
+            self._lost_steps_logged = view.lost_steps
+
+    def late_groups(self, view: OutcomeView, groups: dict[str, _Group], now: float) -> Iterator[Log]:
+        if view.outcome is not JobOutcome.FINISHED:
+            self._log_late_at = None
+        elif self._log_late_at is None:
+            self._log_late_at = now + LATE_EXIT_S
+        elif now >= self._log_late_at:
+            self._log_late_at = inf
+            if names := [name for name, group in groups.items() if group.state is _State.RUNNING]:
+                yield Log(
+                    f"The job finished at step {view.step}. Waiting for replicas to exit: {', '.join(names)}"
+                )
+
+    def remarks(self, remarks: tuple[str, ...]) -> Iterator[Log]:
+        yield from (Log(text) for text in remarks if text not in self._remarks)
+        self._remarks = remarks
+
+
 class NodeMachine:
     """One node's state machine. Feed it events, send ``report()`` to the lighthouse, and call ``step``."""
 
@@ -153,22 +195,19 @@ class NodeMachine:
         self._serial = 1
         """Counts changes to the groups. The lighthouse echoes it, which shows if a reply is current."""
         self._status: LaunchStatus | None = None
-        self._last_known: LaunchStatus | None = None
-        """The last lighthouse reply that included an outcome."""
+        """The latest reply. It has no view while the lighthouse cannot tell which launch this node is in."""
+        self._status_with_view: LaunchStatus | None = None
         self._received_at = now
         self._suspensions = SuspensionDetector(now)
         self._signal: int | None = None
-        self._lost_steps_at_start = 0
-        self._lost_steps_logged = 0
-        self._remarks: tuple[str, ...] = ()
-        self._log_late_at: float | None = None
+        self._news = _JobNews()
         self._has_logged_unjoined = False
         self._prepared_nothing = False
         self.has_forwarded_signal = False
         """Whether the workers were sent a signal such as SIGUSR1, with which a scheduler may stop them."""
         self.hosts_lighthouse = False
         self.awaits_recorded_success = False
-        """Whether other nodes rely on the lease in the checkpoint directory, which shows no success yet."""
+        """Whether the lighthouse's host has yet to record a success in the checkpoint directory."""
         self._succeeded_at = inf
         self.has_successor = False
         """Whether another node would host the lighthouse, and a spare could take this node's place."""
@@ -213,21 +252,20 @@ class NodeMachine:
             return
         self._status = status
         if status.record is not None:
-            if self._last_known is None:
-                self._lost_steps_at_start = status.record.lost_steps
-                self._lost_steps_logged = status.record.lost_steps
-            self._last_known = status
+            if self._status_with_view is None:
+                self._news.begin(status.record)
+            self._status_with_view = status
 
     def inherit(self, outcome: OutcomeView) -> None:
         """Adopt the final outcome that an exited lighthouse has left behind, to report it to the next one."""
         # An outcome that still waits for the main process must not replace a known success.
         is_older = awaits_main(outcome) and has_succeeded(self.outcome.departures)
-        if outcome.is_final and not is_older and (known := self._last_known) is not None:
-            self._last_known = known._replace(record=outcome)
+        if outcome.is_final and not is_older and (known := self._status_with_view) is not None:
+            self._status_with_view = known._replace(record=outcome)
 
     def report(self) -> LaunchReport:
         plan = self._plan
-        known = self._last_known
+        known = self._status_with_view
         return LaunchReport(
             plan.run_id,
             plan.launch_id,
@@ -243,7 +281,7 @@ class NodeMachine:
     @property
     def outcome(self) -> OutcomeView:
         """The last outcome that the lighthouse sent."""
-        return (self._last_known.record if self._last_known else None) or OutcomeView()
+        return (self._status_with_view.record if self._status_with_view else None) or OutcomeView()
 
     @property
     def final_step(self) -> int:
@@ -280,15 +318,11 @@ class NodeMachine:
         if view is not None:
             has_finished = view.outcome is JobOutcome.FINISHED
             self.forbids_restarts = has_succeeded(view.departures) if has_finished else view.is_final
-            if view.lost_steps > self._lost_steps_logged:
-                steps = counted(view.lost_steps - self._lost_steps_logged, "step")
-                yield Log(f"The job lost {steps}: it {view.last_loss}")
-                self._lost_steps_logged = view.lost_steps
-            yield from self._log_late_groups(view, now)
-            yield from self._log_unjoined_groups(view)
+            yield from self._news.lost_steps(view)
+            yield from self._news.late_groups(view, self._groups, now)
+            yield from self._check_unjoined_groups(view)
         if self._status is not None and self._signal is None:  # the last line names a signal
-            yield from (Log(text) for text in self._status.remarks if text not in self._remarks)
-            self._remarks = self._status.remarks
+            yield from self._news.remarks(self._status.remarks)
         serial = self._serial
         for name, group in self._groups.items():
             yield from self._step_group(name, group, status, now)
@@ -300,24 +334,16 @@ class NodeMachine:
             elif (code := self._exit_code(status)) is not None and not self._is_awaiting_ack(view, now):
                 yield from self._exit(code, view)
 
-    def _log_late_groups(self, view: OutcomeView, now: float) -> Iterator[Effect]:
-        if view.outcome is not JobOutcome.FINISHED:
-            self._log_late_at = None
-        elif self._log_late_at is None:
-            self._log_late_at = now + LATE_EXIT_S
-        elif now >= self._log_late_at:
-            self._log_late_at = inf
-            if names := [name for name, group in self._groups.items() if group.state is _State.RUNNING]:
-                yield Log(
-                    f"The job finished at step {view.step}. Waiting for replicas to exit: {', '.join(names)}"
-                )
+    def _check_unjoined_groups(self, view: OutcomeView) -> Iterator[Effect]:
+        """Warn once if a group ran to its end without joining the job.
 
-    def _log_unjoined_groups(self, view: OutcomeView) -> Iterator[Effect]:
-        """Warn once if a group ran to its end without joining. Only a trainer's departure has an attempt."""
+        If ``--auto-prepare`` has found no trainer, that also fails the launch (see ``_exit``).
+        """
         if self._has_logged_unjoined or self._plan.replicas == 1:
             return
         for departure in view.departures:
             group = self._groups.get(departure.group)
+            # Only the departure of a trainer that has joined has an ``attempt``.
             if group is None or departure.attempt or departure.exit_code != DONE or group.status.departure:
                 continue
             if group.starts == 1 and group.status.attempt <= 1:
@@ -333,25 +359,32 @@ class NodeMachine:
                 return
 
     def _current_status(self, now: float) -> LaunchStatus | None:
-        """Return the lighthouse's reply to the latest report, or None while the reply is pending.
-
-        Computes the status locally if the lighthouse has timed out. Such a status has the epoch 0.
-        """
+        """Return the lighthouse's reply to the latest report, or None while the reply is pending."""
         limit_s = SINGLE_NODE_TIMEOUT_S if self._plan.max_nodes == 1 else MULTI_NODE_TIMEOUT_S
         if now - self._received_at < limit_s:
             return self._status if self._status and self._status.serial == self._serial else None
+        return self._local_status(now)
+
+    def _local_status(self, now: float) -> LaunchStatus:
+        """Stand in for an unreachable lighthouse, by applying its rules to what this node knows."""
         record = JobRecord()
         groups = self.report().groups
         record.replicas = self._plan.replicas
-        if self._last_known is not None and self._last_known.record is not None:
-            record.restore(self._last_known.record)
+        if self._status_with_view is not None and self._status_with_view.record is not None:
+            record.restore(self._status_with_view.record)
         for group in groups:
             record.report(group)
         view = record.view(is_running=any(group.exit_code is None for group in groups))
         obsolete = tuple([group.group for group in groups if is_idle_restart(view, group)])
-        # This becomes ``other_groups_running``, which keeps the node waiting for the main process's result.
-        may_hear = self._plan.max_nodes > 1 and now - self._received_at < self._plan.quorum_timeout_s
-        return LaunchStatus(0, self._serial, view, obsolete, may_hear and awaits_main(view))
+        # Keep waiting for the main process's result while the lighthouse may still return.
+        may_get_reply = self._plan.max_nodes > 1 and now - self._received_at < self._plan.quorum_timeout_s
+        return LaunchStatus(
+            LOCAL_EPOCH,
+            self._serial,
+            view,
+            obsolete,
+            other_groups_running=may_get_reply and awaits_main(view),
+        )
 
     def _step_group(
         self, name: str, group: _Group, status: LaunchStatus | None, now: float
@@ -367,7 +400,7 @@ class NodeMachine:
                 group.state = _State.DONE
         elif group.state is _State.PENDING:
             # With several nodes, the job may already have ended, so wait for the lighthouse's first outcome.
-            if self._plan.max_nodes == 1 or self._last_known is not None:
+            if self._plan.max_nodes == 1 or self._status_with_view is not None:
                 yield self._start(name, group)
         elif group.state is _State.RUNNING and status is not None and name in status.obsolete:
             group.state = _State.STOPPING
@@ -384,7 +417,7 @@ class NodeMachine:
             self._set_state(group, _State.DONE)
             return
         if view is None:
-            view = self._last_known.record if self._last_known else None
+            view = self._status_with_view.record if self._status_with_view else None
             if self._has_final_result(group) or group.was_stopped:
                 return  # the job's outcome determines whether this exit is a failure
         if group.was_stopped or (view is not None and view.is_final) or self.forbids_restarts:
@@ -433,7 +466,7 @@ class NodeMachine:
         """Whether to delay exiting until the lighthouse acknowledges this node's final report.
 
         Without that report, other nodes would not know that the job has ended, and would restart training.
-        A success must also be in the lease, because the lighthouse may be lost before all nodes have heard.
+        A success must also be on disk, because the lighthouse may be lost before all nodes have heard.
         """
         if self._plan.max_nodes == 1 or view is None or not view.is_final:
             return False
@@ -445,42 +478,52 @@ class NodeMachine:
         return not is_delivered and now - self._received_at < self._plan.quorum_timeout_s
 
     def _exit_code(self, status: LaunchStatus | None) -> int | None:
-        """Return this node's exit code, or None if the node cannot exit yet.
-
-        The exit code may depend on other nodes. If this node hosts the lighthouse, it must also exit last.
-        """
-        if status is None or (view := status.record) is None:
+        """Return the exit code of a node whose agents have all exited, or None if it must wait."""
+        if status is None or (view := status.record) is None or self._must_keep_hosting(status):
             return None
-        groups = self._groups.values()
-        # An unfit node need not stay for its lighthouse if another node can take that over.
-        hands_over = self.has_successor and all(group.exit_code == UNFIT_NODE for group in groups)
-        if status.other_groups_running and self.hosts_lighthouse and not hands_over:
-            return None
-        failure = next(
-            (group.exit_code for group in groups if group.exit_code and not group.was_stopped), None
-        )
         if view.outcome is JobOutcome.FINISHED:
-            if has_succeeded(view.departures) or (not status.epoch and _may_assume_success(view)):
-                return DONE
-            return None if status.other_groups_running else failure or FAILED
-        # A final outcome other than ``FINISHED`` counts as a requested stop.
-        if view.is_final:
+            return self._code_after_training(status, view)
+        if view.is_final:  # the only other final outcome is a requested stop of all replicas
             return STOPPED
-        if failure is not None:
+        return self._code_of_unfinished_job(status, view)
+
+    def _must_keep_hosting(self, status: LaunchStatus) -> bool:
+        """The lighthouse's node exits last, unless it is faulty and another node can take over."""
+        groups = self._groups.values()
+        hands_over = self.has_successor and all(group.exit_code == UNFIT_NODE for group in groups)
+        return status.other_groups_running and self.hosts_lighthouse and not hands_over
+
+    def _code_after_training(self, status: LaunchStatus, view: OutcomeView) -> int | None:
+        """Once training has finished, all nodes share the result of the main process."""
+        if has_succeeded(view.departures) or (status.epoch == LOCAL_EPOCH and _may_assume_success(view)):
+            return DONE
+        if status.other_groups_running:
+            return None
+        return self._own_failure() or FAILED
+
+    def _code_of_unfinished_job(self, status: LaunchStatus, view: OutcomeView) -> int | None:
+        """A node that has failed or was stopped leaves now. Any other awaits the other nodes' result."""
+        if (failure := self._own_failure()) is not None:
             return failure
+        groups = self._groups.values()
         if any(group.status.departure and group.status.departure.reason in STOPS for group in groups):
             return STOPPED
         if status.other_groups_running:
             return None
-        if view.outcome is JobOutcome.STOPPED:
+        if view.outcome is JobOutcome.STOPPED:  # not final, because only some of the replicas were stopped
             return STOPPED
-        # Epoch 0 means that the lighthouse is unreachable, so the other nodes' result is unknown.
-        return FAILED if status.epoch or self._plan.max_nodes == 1 else LOST_PEERS
+        is_result_unknown = status.epoch == LOCAL_EPOCH and self._plan.max_nodes != 1
+        return LOST_PEERS if is_result_unknown else FAILED
+
+    def _own_failure(self) -> int | None:
+        groups = self._groups.values()
+        return next((group.exit_code for group in groups if group.exit_code and not group.was_stopped), None)
 
     def _unsaved_groups(self, view: OutcomeView) -> list[str]:
         """Return this node's groups that failed after training, if the outcome names no main process.
 
-        Trainers or lighthouses of earlier releases do not name it. A named launch then suspects any group.
+        A lighthouse of an earlier release drops ``is_main``, so use the local departures. A trainer of an
+        earlier release leaves it None. A named launch then assumes that the group had the main process.
         """
         if any(departure.is_main for departure in view.departures):
             return []
@@ -493,7 +536,11 @@ class NodeMachine:
         ]
 
     def _exit(self, code: int, view: OutcomeView | None) -> Iterator[Effect]:
-        """Log the job's result and exit. A model that may be unsaved changes the exit code."""
+        """Log the job's result and exit. A success becomes a failure if the model may be unsaved.
+
+        In a *named launch*, a scheduler has set the launch ID, and replaces nodes that fail. A replacement
+        would find that launch finished and save nothing, so ``DO_NOT_RETRY`` prevents it.
+        """
         view = view or self.outcome
         has_left = view.outcome is JobOutcome.RUNNING and self._plan.max_nodes > 1
         if self._prepared_nothing and code == DONE:
@@ -507,7 +554,7 @@ class NodeMachine:
             elif code != DONE and self._signal is None:
                 yield unsaved_warning(view, is_named_launch=is_named)
                 if is_named and any(departure.exit_code == DONE for departure in view.departures):
-                    code = DO_NOT_RETRY  # a replacement for this node would only arrive late
+                    code = DO_NOT_RETRY
             elif failed and self._signal is None:
                 yield Log(
                     f"The job finished, but {failed} of the replicas on this node failed or were stopped",
@@ -516,7 +563,7 @@ class NodeMachine:
         elif view.step and not has_left:
             how = "was stopped on request" if code == STOPPED or self._signal else "failed"
             yield Log(f"The job {how} at step {view.step}, before it finished", Topic.DETAIL)
-        if lost := view.lost_steps - self._lost_steps_at_start:
+        if lost := view.lost_steps - self._news.lost_steps_at_start:
             yield Log(f"The job lost {counted(lost, 'step')} in total", Topic.RESULT)
         yield Exit(code, has_left)
 
@@ -536,10 +583,24 @@ def unsaved_warning(view: OutcomeView, groups: Sequence[str] = (), *, is_named_l
 
 
 def _may_assume_success(view: OutcomeView) -> bool:
-    """Return whether a node that gets no more news counts a finisher that was still running as successful."""
+    """Return whether a node that gets no more news counts a finisher that was still running as successful.
+
+    That applies only to trainers of earlier releases, which name no main process. The *deciders*, whose exit
+    codes determine success, are then all groups that have finished.
+    """
     return any(
         departure.exit_code is None and not departure.is_main for departure in deciders(view.departures)
     )
+
+
+def _should_resume(view: OutcomeView, group: _Group) -> bool:
+    """Return whether a group that is on hold must restart, because the job has not ended after all."""
+    if view.is_final or view.outcome is JobOutcome.FINISHED:
+        return False
+    return view.outcome is JobOutcome.RUNNING or group.was_stopped
+
+
+# --- for ``launcher``, while the node runs no ``NodeMachine``
 
 
 def is_spare_released(state: Hosting, now: float) -> bool:
@@ -564,10 +625,3 @@ def presence_after(exit_code: int) -> Presence:
     """Return what a node tells the lighthouse as it exits, which decides whether a spare replaces it."""
     is_scripts_fault = DONE < exit_code < SIGNAL_BASE and exit_code != UNFIT_NODE
     return Presence.FAILED if is_scripts_fault else Presence.LEAVING
-
-
-def _should_resume(view: OutcomeView, group: _Group) -> bool:
-    """Return whether a group that is on hold must restart, because the job has not ended after all."""
-    if view.is_final or view.outcome is JobOutcome.FINISHED:
-        return False
-    return view.outcome is JobOutcome.RUNNING or group.was_stopped
