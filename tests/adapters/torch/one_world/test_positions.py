@@ -18,7 +18,8 @@ from torch.utils.data import DataLoader
 from procguard import Checkpointer
 from procguard.adapters.torch.internals.loaders import existing_iterators
 from procguard.adapters.torch.state import transforms
-from procguard.adapters.torch.state.data import caveats, position, turns
+from procguard.adapters.torch.state.data import caveats, turns
+from procguard.adapters.torch.state.data.recording import origin_choice
 from procguard.adapters.torch.state.graph import ObjectGraph
 from tests.adapters.torch.one_world.generated.sources import (
     KeepsIterator,
@@ -116,7 +117,7 @@ def test_a_job_warns_once_if_its_resume_may_not_be_exact(tmp_path, reason, caplo
 
 
 def test_an_iterator_that_cannot_be_moved_is_not_read_again_without_limit(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(position, "REREAD_MAX", 10)
+    monkeypatch.setattr(origin_choice, "REREAD_MAX", 10)
     train(tmp_path, KeepsIterator(Counted()).start(), 8, crash_at=37)
     Counted.loads = 0
     train(tmp_path, KeepsIterator(Counted()).start(), 8)

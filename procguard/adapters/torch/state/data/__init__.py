@@ -28,5 +28,6 @@ The modules are:
 - ``first_batch`` and ``contents``: check in a resume that the data is still the same.
 - ``script_loaders``: finds the steps of a hand-written loop. ``followed``: one of its loaders, whose ``iter``
   is taken over by ``interception``.
+- ``recording``: the choice of the origin, the counters and states of a pass, and unfollowed iterators.
 - ``records``: what they store.
 """

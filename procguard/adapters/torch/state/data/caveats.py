@@ -1,7 +1,8 @@
-"""The reasons for which a replay may not lead to the same batches. A job reports them before it fails.
+"""The reasons for which a resume may not lead to the same batches. A job reports them before it fails.
 
-A *replay* returns the loaders to their position after a restart. It repeats the training loop's ``iter`` and
-``next`` calls since the *origin*, usually the start of the epoch. Each text here completes a warning.
+A resume repeats the training loop's ``iter`` and ``next`` calls (*requests*) since the *origin*, usually the
+start of the epoch. At each snapshot, ``DataPosition`` calls ``caveat_of``, whose text completes a warning. It
+detects ``STATEFUL_WORKERS`` and ``UNFOLLOWED`` itself.
 """
 
 from __future__ import annotations
@@ -48,24 +49,32 @@ IRREGULAR = "the code around the DataLoader drops, joins or buffers batches. Do 
 
 
 def caveat_of(origin: Origin, layers: Layers) -> str:
-    """Return the first reason that applies, or an empty string."""
+    """Return the first reason that applies, or an empty string.
+
+    ``layers`` is what the loop *could* read: its wrappers, and a tracker for each ``DataLoader`` in them. The
+    origin's ``journal`` is what it *has* read: the requests, and the trackers of the loaders that served
+    them.
+    """
     journal = origin.journal
-    # ``counts`` has one item per iteration over a ``DataLoader``, and each epoch has one ``iter`` request. So
-    # the loop has requested batches from a script's own wrapper, but no tracked loader has served them.
-    is_untracked = layers.is_custom and not journal.counts and journal.requests > len(journal.epochs)
-    # Of a *spent* iteration, only the length is saved. A *gap* is an RNG state that was dropped to save
-    # space. Both matter only to a wrapper that does not pass batches on at a steady rate.
-    lacks_history = journal.has_spent_passes or (origin.turns is not None and origin.turns.has_gaps)
+    has_requested_batches = journal.requests > len(journal.epochs)  # each epoch also has one ``iter``
+    # A script's own wrapper has delivered batches, but no request has called ``iter`` on a ``DataLoader``.
+    is_untracked = layers.is_custom and not journal.counts and has_requested_batches
+    # To save space, a snapshot has only the length of an old (*spent*) iteration, and drops some RNG states.
+    # Both matter only to a wrapper that does not pass batches on at a steady rate.
+    lacks_rng_states = origin.turns is not None and origin.turns.has_gaps
+    lacks_history = journal.has_spent_passes or lacks_rng_states
     unsaved = [path for tracker in journal.trackers for path in tracker.unsaved_data]
     reasons = {
         OVERLAP: any(tracker.has_overlapping_passes for tracker in journal.trackers),
         UNORDERED: not all(tracker.is_ordered for tracker in journal.trackers),
         STREAM_LEFT_EARLY: any(tracker.has_lost_workers for tracker in journal.trackers),
         WORKER_LIST: any(tracker.has_unsaved_list for tracker in journal.trackers),
+        # ``hidden`` has the wrappers' iterators whose position cannot be read.
         CYCLE: any(isinstance(kept, itertools.cycle) for kept in layers.kept_iterators().hidden),
         TRUNCATED: origin.is_truncated,
         # One-shot: an iterator that cannot start over, such as a generator, existed at the origin.
         EARLY_ITERATOR: is_untracked and journal.is_one_shot,
+        # The wrapper has a ``DataLoader``, and only the training thread's ``iter`` calls are seen.
         OTHER_THREAD: is_untracked and bool(layers.trackers),
         IRREGULAR: layers.is_custom and not journal.is_regular and lacks_history,
         UNSAVED_DATA.format(" and ".join(unsaved[:2])): bool(unsaved),

@@ -1,9 +1,12 @@
 """Checks that a loader has the same data as before a restart, by loading one earlier batch again.
 
-Equal indices prove little, because an unseeded split puts other samples behind them. Training only computes
-checksums of the first batch of each pass. All additional loading happens in a resume.
+Equal indices prove little, because an unseeded split puts other samples behind them. ``first_batch``
+therefore takes these steps:
 
-A *pass* is one iteration over a loader. ``first_batch`` runs the check with the functions here.
+1. In training, it keeps ``index_as_text`` and ``checksums_of`` for the first batch of each epoch.
+2. In a resume, ``loader_of_one_batch`` loads those indices again, and ``is_reproduced`` compares.
+3. If that batch is from an earlier epoch, the script may have changed its augmentation since. A difference
+   then counts only if ``selection_of`` shows that the dataset has other rows too.
 """
 
 from __future__ import annotations
@@ -53,15 +56,6 @@ def checksums_of(batch: Any) -> list[int]:
     return checksums
 
 
-def watch_batch(batch: Any) -> Callable[[], Any]:
-    """Return a function that returns None once the batch has been freed, or if that cannot be seen."""
-    with suppress(Exception):  # an unusual batch must not end a healthy job
-        for leaf in islice(_leaves(batch), LEAVES_MAX):
-            if isinstance(leaf, (torch.Tensor, np.ndarray)):
-                return weakref.ref(leaf)
-    return lambda: None
-
-
 def _leaves(value: Any, nesting: int = 0) -> Iterator[Any]:
     if type(value) in SCALARS or isinstance(value, torch.Tensor) or is_array(value):
         yield value
@@ -102,20 +96,26 @@ def loader_of_one_batch(loader: DataLoader[Any], index: str, **options: Any) -> 
 
 def is_reproduced(saved: list[int], load: Callable[[int], list[int]], workers: int) -> bool | None:
     """Return whether ``load``, given a number of workers, has the saved checksums. None if unknown."""
-    if load(min(workers, 1)) == saved:  # one worker starts faster, and rarely loads anything else
+    # One worker starts faster, and the batch rarely depends on the number of workers.
+    if load(min(workers, 1)) == saved:
         return True
     first = load(workers)
     second = load(workers)
     if not len(saved) == len(first) == len(second):
         return None
-    # What differs between two attempts draws from a source that no snapshot holds, and proves nothing.
-    if any(old != new == again for old, new, again in zip(saved, first, second, strict=True)):
+    # The data has changed if two reloads agree with each other, but not with the saved value. A tensor that
+    # differs between the reloads draws from a source that no snapshot holds, and proves nothing.
+    if any(new == again and new != old for old, new, again in zip(saved, first, second, strict=True)):
         return False
     return True if saved in (first, second) else None
 
 
 def selection_of(graph: ObjectGraph) -> int:
-    """Return a checksum of the first rows in a dataset's own tables, such as the indices of a ``Subset``."""
+    """Return a checksum of the first rows in a dataset's own tables, such as the indices of a ``Subset``.
+
+    ``graph`` has the objects that a loader holds. Those with ``is_data`` belong to its dataset, not its
+    sampler.
+    """
     checksums = []
     for node in graph.nodes.values():
         if not node.is_data:
@@ -127,3 +127,16 @@ def selection_of(graph: ObjectGraph) -> int:
             elif key == "_fingerprint":  # Hugging Face's datasets keep their tables in Arrow
                 checksums += checksums_of(value)
     return zlib.crc32(repr(checksums).encode())
+
+
+def watch_batch(batch: Any) -> Callable[[], Any]:
+    """Return a function that returns None once the batch has been freed, or if that cannot be seen.
+
+    This is not part of the check. ``tracker`` uses it to detect a cache of batches, as in
+    ``itertools.cycle``.
+    """
+    with suppress(Exception):  # an unusual batch must not end a healthy job
+        for leaf in islice(_leaves(batch), LEAVES_MAX):
+            if isinstance(leaf, (torch.Tensor, np.ndarray)):
+                return weakref.ref(leaf)
+    return lambda: None

@@ -28,6 +28,9 @@ from procguard.adapters.torch.state.data.records import FollowedRecord, Position
 from procguard.adapters.torch.state.data.replay import Source
 from procguard.adapters.torch.state.data.tracker import LoaderTracker
 
+_ITER = -1
+"""Stands for the ``iter`` call among the indices of the fetches."""
+
 
 @dataclass(eq=False)
 class Pass:
@@ -44,11 +47,12 @@ class Pass:
     untrained: int = 0
     """How many of the fetched batches belong to a step that has not ended."""
     offset: int = 0
-    """The index that the loop of this epoch has for the first batch."""
+    """Converts ``fetched`` to the epoch's batch index: -30 if earlier epochs took 30 batches of this pass."""
     is_exhausted: bool = False
     is_evaluation: bool = False
-    """Whether it may serve something other than training. It then ends no step until it has an update."""
+    """Whether it looks like validation, whose requests end no step. An optimizer update clears this."""
     has_trained: bool = False
+    """Whether its loop has made an optimizer update in this epoch."""
 
     @property
     def is_open(self) -> bool:
@@ -99,7 +103,7 @@ class FollowedLoader:
 
     Attributes:
         length: the loader's length when its latest pass began. None if it has no reliable one.
-        trained: the numbers of this epoch's passes that have led a step.
+        training_passes: the numbers of this epoch's passes whose loop has made an optimizer update.
     """
 
     def __init__(self, loader: Any, generators: Sequence[Any], report_progress: Callable[[], None]) -> None:
@@ -107,7 +111,7 @@ class FollowedLoader:
         self.iterate = own_iteration(loader)
         self.latest: Pass | None = None
         self.length: int | None = None
-        self.trained: list[int] = []
+        self.training_passes: list[int] = []
         self.is_stateful = is_stateful(loader)
         """Whether the loader saves its own position, which replaces the replay."""
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
@@ -116,11 +120,11 @@ class FollowedLoader:
         self._first_checksums: list[int] = []
         """The checksums of the pass's first batch. Empty for a ``DataLoader``, which has its own check."""
         self._position = DataPosition(report_progress, follows_others=False, generators=generators)
-        self._position.follow([loader])  # so that the changes of the first epoch's hook count as changes
-        self._is_custom = not self._position.layers.has_data_loader
-        """Whether the loader contains no ``DataLoader``, so that a replay must load every batch."""
-        self._random: dict[int, rng.Sources] = {}
-        """The RNG state before some fetches, by their number. ``iter`` has the number -1."""
+        self._position.follow([loader])  # now, so that the first ``set_epoch`` counts as a change
+        self._has_data_loader = self._position.layers.has_data_loader
+        """Whether the loader contains a ``DataLoader``. Without one, a replay must load every batch."""
+        self._rng_before_fetch: dict[int, rng.Sources] = {}
+        """The RNG state before some fetches, by their index in the pass, and before ``_ITER``."""
 
     @property
     def caveat(self) -> str:
@@ -140,13 +144,14 @@ class FollowedLoader:
     @property
     def can_skip(self) -> bool:
         """Whether ``return_to`` is sure not to load the earlier batches of the pass."""
-        return not self._is_custom and self.measure() is not None
+        return self._has_data_loader and self.measure() is not None
 
     def begin(self, batches: Batches, saved: FollowedRecord | None = None) -> None:
         """Begin a pass. ``saved`` is the position to which the loop has yet to return."""
-        self._random = {-1: rng.read_sources(self._generators)}
+        self._rng_before_fetch = {_ITER: rng.read_sources(self._generators)}
         self._position.begin_epoch()
-        # A generator cannot be rewound, so fetches before ``return_to`` already need their saved RNG state.
+        # A restarted script may look at a batch before its loop reaches ``return_to``. A Python generator
+        # cannot be rewound, so that fetch already needs its saved RNG state.
         if saved is not None:
             self._position.anticipate(saved["position"])
         with self._position.fetching():
@@ -155,20 +160,26 @@ class FollowedLoader:
             self.length = self.measure()
 
     def fetch(self, batches: Batches, *, is_ahead: bool = False) -> None:
-        """Add a batch to ``batches.held``. ``is_ahead`` means that a resume may have to repeat this."""
+        """Add a batch to ``batches.held``.
+
+        ``is_ahead`` means that a snapshot may come before the script receives the batch. A resume then loads
+        it again, and needs the RNG state of this instant for the same augmentation.
+        """
         state = batches.state
         assert batches.source is not None
         if is_ahead or not state.fetched:
             # Keep the states of ``iter`` and the first fetch, at which a loader usually shuffles.
-            self._random = {number: sources for number, sources in self._random.items() if number <= 0}
-            self._random[state.fetched] = rng.read_sources(self._generators)
+            self._rng_before_fetch = {
+                index: sources for index, sources in self._rng_before_fetch.items() if index in (_ITER, 0)
+            }
+            self._rng_before_fetch[state.fetched] = rng.read_sources(self._generators)
         try:
             with self._position.fetching():
                 batches.held.append(next(batches.source))
         except StopIteration:
             state.is_exhausted = True
             raise
-        if self._is_custom and not state.fetched:
+        if not self._has_data_loader and not state.fetched:
             self._first_checksums = _checksums(batches.held[-1])
         state.fetched += 1
         state.untrained += 1
@@ -186,12 +197,12 @@ class FollowedLoader:
             is_open=is_open,
             is_inner=state.is_inner,
             is_exhausted=state.is_exhausted,
-            trained=list(self.trained),
+            trained=list(self.training_passes),
             length=self.length,
             batch_size=self.batch_size,
             position=self._position.save(state.fetched, [self.loader], untrained=untrained),
             first_checksums=self._first_checksums,
-            random=list(self._random.items()),
+            random=list(self._rng_before_fetch.items()),
         )
 
     def return_to(self, saved: FollowedRecord, batches: Batches) -> None:
@@ -201,40 +212,64 @@ class FollowedLoader:
         """
         self.latest = state = batches.state
         position = _position_in(saved)
-        state.number = saved["number"]
-        state.serial = saved["serial"]
-        state.offset = saved["offset"]
-        state.is_inner = saved["is_inner"]
-        state.is_exhausted = saved["is_exhausted"]
-        state.fetched = position["batches"]
-        state.untrained = saved["untrained"]
-        self.trained = list(saved["trained"])
-        self._random = dict(saved["random"])
-        state.has_trained = state.number in self.trained
+        self._restore_counters(state, saved)
         if state.is_exhausted:
             position["batches"] += 1  # the fetch that raised StopIteration
         self._first_checksums = []
         # The replay's last batches are the untrained ones, which the script must receive again.
-        latest = deque[Any](maxlen=state.untrained)
+        untrained = deque[Any](maxlen=state.untrained)
 
         def iterate() -> Iterator[Any]:
-            self._restore_random(-1)
+            self._restore_rng(_ITER)
             if position["stateful"] and state.is_exhausted:
                 self.loader.state_dict()  # applies the loaded state. ``iter`` would also begin the next pass.
                 batches.source = iter(())
             else:
                 batches.source = self.iterate()
-            return self._replayed(batches.source, latest, position.get("omitted", 0))
+            return self._replayed(batches.source, untrained, position.get("omitted", 0))
 
-        # Since a pass that is over or has begun in an earlier epoch, a hook may have changed the dataset.
+        # Compare the data only for an open pass of this epoch. After an older pass began, the script may have
+        # changed the dataset, as with ``dataset.set_epoch(epoch)``.
         is_current = saved["is_open"] and saved["number"] > 0
         self._position.return_to(position, [self.loader], Source(iterate, self.iterate), compares=is_current)
         # ``is_exact`` is False after rescaling. Tracked ``loaders`` have compared their data themselves.
         is_comparable = is_current and position["is_exact"] and not position["loaders"]
         if is_comparable and saved["first_checksums"] and self._first_checksums:
             findings.data_compared(saved["first_checksums"] == self._first_checksums)
-        batches.held = deque(latest)
+        batches.held = deque(untrained)
         self.length = self.measure()
+
+    def _restore_counters(self, state: Pass, saved: FollowedRecord) -> None:
+        state.number = saved["number"]
+        state.serial = saved["serial"]
+        state.offset = saved["offset"]
+        state.is_inner = saved["is_inner"]
+        state.is_exhausted = saved["is_exhausted"]
+        state.fetched = saved["position"]["batches"]
+        state.untrained = saved["untrained"]
+        self.training_passes = list(saved["trained"])
+        self._rng_before_fetch = dict(saved["random"])
+        state.has_trained = state.number in self.training_passes
+
+    def _replayed(self, source: Iterator[Any], untrained: deque[Any], omitted: int) -> Iterator[Any]:
+        """Fetch one batch per item, from its recorded RNG state, and append it to ``untrained``."""
+        index = 0
+        with suppress(StopIteration):
+            while True:
+                self._restore_rng(index)
+                batch = next(source)
+                untrained.append(batch)
+                if not self._has_data_loader and not index:
+                    self._first_checksums = _checksums(batch)
+                # For Accelerate's dispatcher, the replay omits fetches after the first. See ``dispatch``.
+                if index == 0:
+                    index += omitted
+                index += 1
+                yield None
+
+    def _restore_rng(self, index: int) -> None:
+        if index in self._rng_before_fetch:
+            rng.restore_sources(self._rng_before_fetch[index], self._generators)
 
     def restore_attributes(self, saved: FollowedRecord) -> None:
         """Restore the dataset, the sampler and the wrappers without reading any data."""
@@ -245,26 +280,6 @@ class FollowedLoader:
             for tracker, record in zip(layers.trackers.values(), records, strict=False):
                 tracker.attributes.apply(record["attributes"])
             layers.wrappers.apply(position["wrappers"])
-
-    def _replayed(self, source: Iterator[Any], latest: deque[Any], omitted: int) -> Iterator[Any]:
-        """Fetch one batch per item, from its recorded RNG state, and append it to ``latest``."""
-        number = 0
-        with suppress(StopIteration):
-            while True:
-                self._restore_random(number)
-                batch = next(source)
-                latest.append(batch)
-                if self._is_custom and not number:
-                    self._first_checksums = _checksums(batch)
-                # For Accelerate's dispatcher, the replay omits fetches after the first. See ``dispatch``.
-                if number == 0:
-                    number += omitted
-                number += 1
-                yield None
-
-    def _restore_random(self, number: int) -> None:
-        if number in self._random:
-            rng.restore_sources(self._random[number], self._generators)
 
 
 def _position_in(saved: FollowedRecord) -> PositionRecord:

@@ -1,9 +1,18 @@
 """The loaders and wrappers that a training loop reads, and the iterators that they keep between epochs.
 
-A *layer* is an object that the loop iterates over, or an iterable in the attributes of another layer. A layer
-that reads a dataset gets a tracker, which records its *passes* (iterations). Any layer but a plain
-``DataLoader`` is a *wrapper*, whose attributes are saved. ``DataPosition`` uses the kept iterators to decide
-whether a resume can start from the current epoch, or has to repeat earlier ones.
+Suppose that the loop iterates over this *wrapper*::
+
+    class ShortEpochs:
+        def __iter__(self):
+            self.epoch += 1
+            if self.it is None:
+                self.it = iter(self.loader)
+            return islice(self.it, 100)
+
+The data pipeline then has two *layers*: the wrapper, whose ``epoch`` is saved, and its ``DataLoader``, whose
+*tracker* records each *pass* (iteration). ``self.it`` is a *slot*: it keeps a tracked pass across epochs, and
+a resume calls ``fill`` to put an iterator there again. If it held a generator, the position would be
+*hidden*, and a resume would have to repeat the earlier epochs too. ``OriginChoice`` decides that.
 """
 
 from __future__ import annotations
@@ -47,7 +56,8 @@ class Layers:
 
     def __init__(self, sources: Sequence[Any]) -> None:
         layers = _layers_of([source for source in sources if not objects.is_value(source)])
-        # Persistent workers take seconds to stop if a reference cycle holds their loader.
+        # These are weak references. Persistent workers take seconds to stop if a reference cycle holds their
+        # loader.
         self._sources = [getter_of(source) for source in sources]
         self._layers = [getter_of(layer) for layer in layers]
         self.is_custom = any(objects.library_of(type(layer)) not in FRAMEWORKS for layer in layers)
@@ -64,7 +74,7 @@ class Layers:
         return any(isinstance(get(), DataLoader) for get in self._layers)
 
     def steering_objects(self) -> dict[str, Any]:
-        """Return the wrappers and the samplers by name. A hook may set their epoch."""
+        """Return weak references to the wrappers and samplers, whose epoch the script may set, by name."""
         found = {path: node.get for path, node in self.wrappers.graph.nodes.items()}
         for index, tracker in self.trackers.items():
             found |= {f"{index} {path}": get for path, get in tracker.samplers.items()}
@@ -90,7 +100,11 @@ class Layers:
         return KeptIterators(slots, hidden)
 
     def save_wrappers(self, start: AttributesRecord) -> tuple[AttributesRecord, AttributesRecord]:
-        """Return the attributes that have changed, as they were in the capture ``start`` and as they are."""
+        """Return the wrappers' changed attributes twice: with their values in ``start``, and as they are now.
+
+        ``start`` is a copy of all attributes from where a resume begins, usually the start of the epoch.
+        Neither result has the wrappers' ``state_dict()``.
+        """
         self.wrappers.find_changes()
         before = self.wrappers.changed_part(start)
         now = self.wrappers.capture(lambda node, value, has_changed: has_changed, declared=False)
@@ -132,9 +146,10 @@ def _items_of(value: Any) -> list[Any]:
 
 def _layers_of(sources: list[Any]) -> list[Any]:
     layers = list(sources)
-    # Stored records name a wrapper by its index, so the layers in containers come last.
+    # Checkpoints name a wrapper by its index, and older ones lack the layers inside lists and dictionaries.
+    # So a second search appends those.
     for opens_containers in (False, True):
-        for layer in layers:
+        for layer in layers:  # breadth-first: the list grows
             for inner in _inner_layers(layer, opens_containers):
                 if len(layers) < LAYERS_MAX and not any(inner is known for known in layers):
                     layers.append(inner)
@@ -159,4 +174,5 @@ def _own_attributes(wrappers: list[Any]) -> Attributes:
     members = [member for wrapper in wrappers for member in objects.members_of(wrapper).values()]
     items = [item for member in members for item in _items_of(member) if objects.is_iterated(item)]
     others = [member for member in [*members, *items] if not objects.is_value(member)]
+    # ``data`` treats the wrappers like datasets, so large members, such as cached batches, are not saved.
     return Attributes(lambda: {name: get() for name, get in roots.items()}, excluded=others, data=roots)

@@ -1,11 +1,17 @@
-"""The state of a loop's loaders at the instant from which a resume replays them. See ``journal``.
+"""The *origin*: the instant from which a resume repeats a loop's ``iter`` and ``next`` calls (*requests*).
 
-That instant is the *origin*, usually the start of the current epoch. To *replay* is to repeat the loop's
-*requests* (its ``iter`` and ``next`` calls) since then. A *pass* is one iteration over a ``DataLoader``.
+Suppose that a script's own (*custom*) wrapper picks one of two loaders at random for each batch.
 
-``Layers`` has the loaders and the *wrappers* around them, and a *tracker* follows one ``DataLoader``. An
-origin is *one-shot* if an iterator that cannot start over, such as a generator, already existed at that
-instant.
+1. When the epoch begins, ``Origin.of`` copies the RNG state and the wrapper's attributes.
+2. Each request runs inside ``request``. The ``journal`` counts it, and each *pass* (iteration over a
+   ``DataLoader``) that it begins. ``turns`` keeps the RNG state from which the wrapper has picked.
+3. A snapshot stores the result of ``save``. ``DataPosition`` stores ``rng`` and ``wrappers`` next to it.
+4. After a restart, ``Replay`` restores those two, creates an origin with the saved ``turns``, and repeats the
+   requests. The loaders' *trackers* answer with dummies (*placeholders*) instead of loading trained batches.
+
+``OriginChoice`` decides when to create a new origin. It applies ``REREAD_MAX``, and sets ``slots`` and
+``is_truncated``. An origin is *one-shot* if an iterator that cannot start over, such as a generator, already
+existed at that instant.
 """
 
 from __future__ import annotations
@@ -47,7 +53,7 @@ class Origin:
     slots: list[Slot] = field(default_factory=list)
     """The attributes that held the iterator of an unfinished pass."""
     turns: Turns | None = None
-    """The RNG states and numbers that single requests have used. The frameworks' own loaders need none."""
+    """The RNG states and epochs that single requests have used. Only custom wrappers need them."""
     is_truncated: bool = False
     """Whether the true origin was more than ``REREAD_MAX`` batches ago, or belonged to other loaders."""
 
@@ -65,7 +71,7 @@ class Origin:
         )
 
     def carry_over(self, trackers: Sequence[LoaderTracker]) -> None:
-        """Add the passes that are under way."""
+        """Add the passes that began before the origin, and whose iterators a wrapper has kept."""
         for tracker in trackers:
             tracker.carry_over()
             self.journal.add(tracker)
@@ -84,7 +90,8 @@ class Origin:
     def pass_begins(self, tracker: LoaderTracker) -> None:
         tracker.first_batch.generators = self.context.generators
         tracker.report_progress = self.context.report_progress
-        # A replay yields dummies for trained batches. A generator that raises on one cannot be tried again.
+        # A placeholder is normally ``{}``, and the replay starts over with real batches if a wrapper raises
+        # on it. A generator that has raised is finished, so it gets copies of one real batch from the start.
         tracker.needs_real_placeholder = self.journal.is_one_shot
         self.journal.pass_begins(tracker)
 

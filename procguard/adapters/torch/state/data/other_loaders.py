@@ -1,10 +1,17 @@
 """Restores the persistent workers of loaders that the training loop does not read, such as for evaluation.
 
-Their RNG state continues from one *pass* (iteration) to the next, and the loader draws a seed only in its
-first pass. The loaders of a restarted script are recognized by a description (the dataset's class, the batch
-size and the length) and by the order of their first pass.
+Take a validation loader with ``persistent_workers=True`` and random augmentation. Its workers are seeded in
+its first *pass* (iteration), and their RNG state continues from one pass to the next.
 
-The position inside such a pass is not saved, so a job warns if the script reads one across snapshots.
+1. The patched ``DataLoader.__iter__`` calls ``before_pass``. That registers the loader's *tracker*, which
+   collects the workers' states, under a description such as "ImageFolder 32 50" (dataset, batch size,
+   length).
+2. A snapshot in epoch 3 calls ``save``, which stores the states after the second validation.
+3. After a restart, ``load`` only keeps the records, because the loader may not exist yet.
+4. At the third validation, ``before_pass`` finds the record by the description, and restores it. Loaders with
+   the same description are matched in the order of their first passes.
+
+The position inside such a pass is not saved. ``unfollowed`` detects a script that depends on it.
 """
 
 from __future__ import annotations
@@ -14,21 +21,18 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
 from typing import Any, ClassVar
-from weakref import WeakKeyDictionary
 
 from torch.utils.data import DataLoader
 
-from procguard.adapters.torch.internals import loaders
 from procguard.adapters.torch.state.attributes import empty_record
+from procguard.adapters.torch.state.data.recording import unfollowed
 from procguard.adapters.torch.state.data.records import LoaderRecord, OtherLoadersRecord
 from procguard.adapters.torch.state.data.tracker import (
     LoaderTracker,
     current_listener,
-    is_in_request,
     listening,
     tracker_of,
 )
-from procguard.env import TrainerSettings
 from procguard.system.logs import once_per_console
 
 LOST_WORKERS = (
@@ -37,8 +41,9 @@ LOST_WORKERS = (
     "leaves an evaluation or a stream early"
 )
 
-_batches_read = WeakKeyDictionary[Any, int | None]()
-"""How far each iterator of the script was at the latest snapshot. None if its pass began after that."""
+_NEW_LOADER_PER_PASS = (None, None)
+"""Saved if the script creates a loader for each evaluation. Each has new workers, so nothing is restored.
+With two entries, ``save`` still sees several loaders after a resume."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
@@ -59,8 +64,7 @@ class OtherLoaders:
         """A checksum of each loader's own RNGs before its first pass."""
         self.has_unsaved_position = False
         watch_loaders()
-        for iterator in list(_batches_read):
-            _batches_read[iterator] = loaders.batches_read(iterator)
+        unfollowed.training_began()
         OtherLoaders.current = self
 
     def before_pass(self, loader: DataLoader[Any]) -> None:
@@ -76,46 +80,48 @@ class OtherLoaders:
         trackers.append(tracker)
         record = self._pending[name].pop(0) if self._pending.get(name) else None
         self._first_generators[tracker] = tracker.checksum_of_generators()
-        # With the same total, the script has repeated every pass, such as Lightning's sanity check.
+        # ``total`` counts the batches of all passes. If it is the same, the restarted script has repeated
+        # every pass, such as Lightning's sanity check, so the workers are in the saved state already.
         if record and record["total"] != tracker.total:
-            # A generator that has moved is shared, as with the training loader, which has restored it.
-            if record.get("first_generators") != self._first_generators[tracker]:
-                record = {**record, "attributes": empty_record()}
-            self._first_generators[tracker] = record.get("first_generators", 0)
-            tracker.rewind()
-            tracker.resume = record
-            tracker.total = record["total"]
+            self._restore(tracker, record)
             self._reused.add(name)
             if record["workers"] and record["workers"]["are_lost"]:
                 _log.warning(LOST_WORKERS, f"a loader of {type(loader.dataset).__name__}")
+
+    def _restore(self, tracker: LoaderTracker, record: LoaderRecord) -> None:
+        """Make the pass that is beginning start new workers from the saved states."""
+        # The record's attributes are the loader's RNGs, as in ``DataLoader(generator=g)``. If only this
+        # loader uses ``g``, it is now as it was before the saved job's first pass. Otherwise, its other user,
+        # such as the training loader, has restored and advanced it, so the saved state is stale.
+        shares_generator = record.get("first_generators") != self._first_generators[tracker]
+        if shares_generator:
+            record = {**record, "attributes": empty_record()}
+        # The next restart must compare with the original checksum too.
+        self._first_generators[tracker] = record.get("first_generators", 0)
+        tracker.rewind()  # stops any workers that the restarted script has started
+        tracker.resume = record
+        tracker.total = record["total"]
 
     def find_unsaved_positions(self, saved: Collection[LoaderTracker]) -> None:
         """Set ``has_unsaved_position`` if another iterator was read on both sides of a snapshot.
 
         Call at each snapshot, with the trackers of the training loaders.
         """
-        for tracker in saved:
-            if (iterator := tracker.iterator()) is not None:
-                _batches_read.pop(iterator, None)
-        for iterator, before in list(_batches_read.items()):
-            now = loaders.batches_read(iterator)
-            _batches_read[iterator] = now
-            if before is not None and now > before:
-                self.has_unsaved_position = True
+        if unfollowed.check_at_snapshot(saved):
+            self.has_unsaved_position = True
 
     def save(self, except_for: Collection[LoaderTracker]) -> OtherLoadersRecord:
         records: dict[str, list[LoaderRecord | None]] = {}
         for name in sorted(self._trackers.keys() | self._pending.keys()):
             trackers = [tracker for tracker in self._trackers.get(name, ()) if tracker not in except_for]
-            # A training loader that begins its own pass looks like another loader until the loop reads it.
+            # A training loader whose ``iter`` ran before the loop was registered here too. ``DataPosition``
+            # has since adopted (*carried over*) that pass.
             trackers = [tracker for tracker in trackers if not tracker.was_carried_over]
             pending = self._pending.get(name, [])
             if name in self._reused or len(trackers) + len(pending) <= 1:
                 records[name] = [*map(self._record_of, trackers), *pending]
-            else:  # the script creates a loader for each pass
-                # Each new loader has new workers, so nothing is restored. Two entries select this branch
-                # after a resume too.
-                records[name] = [None, None]
+            else:
+                records[name] = list(_NEW_LOADER_PER_PASS)
         return OtherLoadersRecord(loaders=records, reused=sorted(self._reused))
 
     def load(self, record: OtherLoadersRecord) -> None:
@@ -137,13 +143,12 @@ def watch_loaders() -> None:
     Call this early. Workers that have started before it cannot be restored.
     """
     original = DataLoader.__iter__
-    if not TrainerSettings.read().restart_count:  # the search would delay a restart, only to warn again
-        _batches_read.update(dict.fromkeys(loaders.existing_iterators()))
+    unfollowed.watch_existing()
 
     def begin_pass(loader: DataLoader[Any]) -> Any:
-        # A *listener* is the callback under which ``tracker`` follows new passes. If there is one, the pass
-        # belongs to the training loop. Otherwise, an empty listener turns the tracking on.
-        if current_listener() or not (loader.persistent_workers and loader.num_workers):
+        # A pass is tracked if it begins inside ``listening``, as those of the training loop do.
+        is_tracked_already = current_listener() is not None
+        if is_tracked_already or not (loader.persistent_workers and loader.num_workers):
             return original(loader)
         if OtherLoaders.current is not None:
             OtherLoaders.current.before_pass(loader)
@@ -152,12 +157,7 @@ def watch_loaders() -> None:
 
     def iterate(loader: DataLoader[Any]) -> Any:
         iterator = begin_pass(loader)
-        if not loaders.is_iterator(iterator):
-            return iterator
-        if is_in_request():
-            _batches_read.pop(iterator, None)  # persistent workers keep their iterator
-        else:
-            _batches_read[iterator] = None
+        unfollowed.pass_began(iterator)
         return iterator
 
     DataLoader.__iter__ = iterate

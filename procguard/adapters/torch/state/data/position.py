@@ -1,26 +1,30 @@
 """The place of a training loop in its epoch, and the way back to it after a restart.
 
-``DataPosition`` is what the front ends use of this package. It records each *request* (an ``iter`` or
-``next`` call of the loop) and each *pass* (an iteration over a ``DataLoader``) since the *origin*. After a
-restart, it restores the state at the origin and *replays* the requests, mostly without loading samples.
+A front end drives ``DataPosition`` like this::
 
-The origin normally moves to the start of each epoch. It stays behind while the loaders keep an iterator with
-a hidden position, such as a generator, which only a replay from its start can restore.
+    position.follow([loader])
+    position.begin_epoch()
+    with position.fetching():            # around each ``iter`` and ``next``, which are the *requests*
+        batches = iter(loader)
+    ...
+    saved = position.save(10, [loader])  # a snapshot after 10 batches
 
-A front end calls ``follow`` and ``begin_epoch`` before each epoch, and ``save`` or ``return_to`` between
-requests. The *layers* are the loaders and their wrappers, and are *custom* if one is not a known framework's.
-A *tracker* follows one ``DataLoader``, and the origin's *journal* lists the requests and passes.
+    batches = position.return_to(saved, [loader], source)  # after a restart and ``begin_epoch``
 
-A *stateful* loader has its own ``state_dict``, which replaces the replay. ``OtherLoaders`` saves the loaders
-that the loop does not train on, such as those for evaluation. A replay yields *placeholders* (dummies) for
-the trained batches. Accelerate's *dispatcher* cannot pass those on, because rank 0 broadcasts its batches.
+An iterator cannot be saved. So ``save`` stores the state at the *origin*, here the start of the epoch, and a
+*journal* of what has followed: 11 requests, and one *pass* (iteration) over a ``DataLoader``, which that
+loader's *tracker* describes. ``return_to`` restores the origin and *replays* the 11 requests. The tracker
+answers with dummies (*placeholders*), so the trained samples are not loaded.
+
+``OriginChoice`` shows the loops that need an earlier origin. A *stateful* loader has its own ``state_dict``,
+which replaces the replay. ``OtherLoaders`` saves the loaders that are not trained on, as for evaluation.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from functools import cache
 from typing import Any
 
@@ -30,15 +34,15 @@ from procguard.adapters.torch.state.attributes import Attributes, empty_record
 from procguard.adapters.torch.state.data import dispatch
 from procguard.adapters.torch.state.data.caveats import CYCLE, STATEFUL_WORKERS, UNFOLLOWED, caveat_of
 from procguard.adapters.torch.state.data.layers import Layers
-from procguard.adapters.torch.state.data.origin import REREAD_MAX, Context, Origin
+from procguard.adapters.torch.state.data.origin import Context
 from procguard.adapters.torch.state.data.other_loaders import LOST_WORKERS, OtherLoaders
+from procguard.adapters.torch.state.data.recording.origin_choice import OriginChoice
 from procguard.adapters.torch.state.data.records import (
     BATCH_CHECK,
     INDEX_CHECK,
     LoaderRecord,
     OtherLoadersRecord,
     PositionRecord,
-    Slot,
     StatefulRecord,
     new_pass,
 )
@@ -47,7 +51,6 @@ from procguard.adapters.torch.state.data.tracker import LoaderTracker, listening
 from procguard.adapters.torch.state.data.turns import Turns
 from procguard.adapters.torch.state.data.worker_log import LOOKAHEAD
 from procguard.adapters.torch.state.data.workers import loader_attributes
-from procguard.adapters.torch.state.graph import getter_of
 from procguard.adapters.torch.state.object_values import decoded, encoded
 from procguard.system.logs import once_per_console
 
@@ -75,17 +78,9 @@ class DataPosition:
         generators: Sequence[Any] = (),
     ) -> None:
         self._context = Context(report_progress, generators)
-        self.layers = Layers([])
-        self._origin = Origin(self._context)
-        self._candidate: Origin | None = None
-        """Becomes the origin if this epoch's ``iter`` replaces all of the ``_inherited`` iterators."""
-        self._inherited: list[Callable[[], Any]] = []
-        self._begun_at_creation: list[LoaderTracker] = []
-        self._before_origin: list[LoaderTracker] = []
-        """The trackers of the latest passes before the origin, whose state carries into their next pass."""
-        self._has_new_layers = True
-        self._has_used_iterator = False
-        """Whether the current loaders have inherited a hidden iterator from those that they replace."""
+        self._origins = OriginChoice(self._context)
+        self._serves_framework = follows_others
+        """False in a hand-written loop, which has one position per loader."""
         self._attributes_of = cache(_attributes_of)
         self._others = OtherLoaders() if follows_others else None
         self._is_cycled: bool | None = None
@@ -93,112 +88,55 @@ class DataPosition:
         """Set by the front end when training has ended."""
         self.caveat = ""
 
+    @property
+    def layers(self) -> Layers:
+        """The loaders and their wrappers. They are *custom* if one is not a known framework's."""
+        return self._origins.layers
+
+    @property
+    def trackers(self) -> list[LoaderTracker]:
+        """The trackers of the loaders whose position is saved."""
+        return [*self._origins.current.journal.trackers, *self._origins.earlier_trackers]
+
+    # --- training -------------------------------------------------------------------------------------
+
     def creating_loaders(self) -> AbstractContextManager[None]:
         """Track the passes that begin in the block, since ``zip`` and the like call ``iter`` immediately."""
-        return listening(self._begun_at_creation.append)
+        return listening(self._origins.begun_at_creation.append)
 
     def follow(self, loaders: Sequence[Any]) -> None:
         """Find the wrappers and ``DataLoader`` objects inside ``loaders``, if these are new.
 
         Call before the first ``begin_epoch`` with these loaders.
         """
-        if not self.layers.belong_to(loaders):
-            before = self.layers.kept_iterators().hidden
-            self.layers = Layers(loaders)
-            after = self.layers.kept_iterators().hidden
-            self._has_new_layers = True
-            self._has_used_iterator = not set(map(id, before)).isdisjoint(map(id, after))
+        self._origins.follow(loaders)
 
     def begin_epoch(self) -> None:
-        """Move the origin to this instant, unless a hidden iterator has to be replayed from the old one."""
-        # A *slot* is an attribute that keeps a ``DataLoader``'s iterator, whose position can be saved.
-        slots, hidden = self.layers.kept_iterators()
-        journal = self._origin.journal
-        # Without a tracked pass, a replay has to load every batch again, so its length is limited.
-        is_too_long = not journal.counts and journal.requests > REREAD_MAX
-        if not hidden:
-            self._move_to(self._new_origin(slots))
-            self._origin.carry_over([self.layers.trackers[slot["loader"]] for slot in slots])
-        elif self._has_new_layers or is_too_long or self._origin.is_truncated:
-            # The old origin is of no use. *One-shot* means that a replay cannot restart the hidden iterator,
-            # and *truncated* that the iterator was read before this origin, so a resume is not exact.
-            self._move_to(self._new_origin([], is_one_shot=True))
-            self._origin.is_truncated = self._has_used_iterator or not self._has_new_layers
-            self._origin.carry_over(
-                [early for early in dict.fromkeys(self._begun_at_creation) if early.iterator() is not None]
-            )
-        else:
-            journal.begin_epoch()
-        # A wrapper may only hold the previous epoch's iterator until ``iter`` replaces it. That shows
-        # afterward, but the state for a new origin must be read now.
-        self._candidate = self._new_origin([]) if hidden and not slots else None
-        self._inherited = list(map(getter_of, hidden))
-        self._has_new_layers = False
-        self._begun_at_creation.clear()
-
-    def anticipate(self, saved: PositionRecord) -> None:
-        """Give the next requests the RNG states and numbers that they had in the saved job.
-
-        Call after ``begin_epoch``, if the restarted script makes requests before ``return_to``.
-
-        Requests to a generator cannot be taken back, so they need their earlier inputs now.
-        """
-        if self._origin.journal.is_one_shot and "journal" in saved:
-            owners = self.layers.steering_objects()
-            self._origin.turns = Turns(owners, self._context.generators, saved["journal"]["turns"])
-
-    def _new_origin(self, slots: list[Slot], *, is_one_shot: bool = False) -> Origin:
-        origin = Origin.of(self.layers, self._context, is_one_shot=is_one_shot)
-        origin.slots = slots
-        return origin
-
-    def _move_to(self, origin: Origin) -> None:
-        self._before_origin = self._origin.journal.trackers or self._before_origin
-        if self._has_new_layers:  # a new loader must not get the state of the one that it replaces
-            self._before_origin = [
-                tracker for tracker in self._before_origin if tracker in self.layers.trackers.values()
-            ]
-        self._origin = origin
+        """Move the origin to this instant, unless a generator has to be replayed from the old one."""
+        self._origins.begin_epoch()
 
     def fetching(self) -> AbstractContextManager[None]:
         """Return a context manager that records its block as one request."""
-        return self._origin.request() if self._candidate is None else self._first_request(self._candidate)
+        return self._origins.request()
 
-    @contextmanager
-    def _first_request(self, candidate: Origin) -> Iterator[None]:
-        """Record an epoch's ``iter``, and move the origin if no inherited iterator has survived it."""
-        self._candidate = None
-        journal = self._origin.journal
-        passes = len(journal.counts)
-        with self._origin.request():
-            yield
-        kept = set(map(id, self.layers.kept_iterators().hidden))
-        if not any(id(get()) in kept for get in self._inherited):
-            candidate.journal.take_first_request(journal, passes)
-            self._move_to(candidate)
-        self._inherited = []
+    # --- saving ---------------------------------------------------------------------------------------
 
     def save(self, batches: int, loaders: Sequence[Any], *, untrained: int = 0) -> PositionRecord:
         """Return the position after ``batches`` batches of this epoch, which came from ``loaders``.
 
         The replay really loads the last ``untrained`` of them.
         """
-        origin = self._origin
+        origin = self._origins.current
         records, omitted = self._save_passes(batches - untrained, untrained, loaders)
         idle = self._idle_trackers()
         # No pass has begun since the origin, so save what the previous passes carry into the next ones.
         if not records:
             records = [
-                self._save_idle(tracker) for tracker in self._before_origin if tracker not in idle.values()
+                self._save_idle(tracker)
+                for tracker in self._origins.earlier_trackers
+                if tracker not in idle.values()
             ]
-        stateful = None
-        if loaders and all(map(is_stateful, loaders)):
-            stateful = [
-                StatefulRecord(
-                    state=encoded(loader.state_dict()), attributes=self._attributes_of(loader).save()
-                )
-                for loader in loaders
-            ]
+        stateful = self._save_stateful(loaders)
         others = OtherLoadersRecord(loaders={}, reused=[])
         if self._others is not None:
             self._others.find_unsaved_positions(self.trackers)
@@ -210,19 +148,22 @@ class DataPosition:
             loaders=records,
             stateful=stateful,
             others=others,
-            is_exact=True,
+            is_exact=True,  # means "not converted by ``for_other_ranks``", whatever the caveat
             omitted=omitted,
             journal=origin.save({index: self._save_idle(tracker) for index, tracker in idle.items()}),
         )
-        # A trainer sets the epoch of its own wrappers.
-        if self.layers.is_custom or self._others is None:
+        # A framework sets the epoch of its own wrappers.
+        if self.layers.is_custom or not self._serves_framework:
             record["wrappers_at_start"], record["wrappers"] = self.layers.save_wrappers(origin.wrappers)
         return record
 
-    @property
-    def trackers(self) -> list[LoaderTracker]:
-        """The trackers of the loaders whose position is saved."""
-        return [*self._origin.journal.trackers, *self._before_origin]
+    def _save_stateful(self, loaders: Sequence[Any]) -> list[StatefulRecord] | None:
+        if not (loaders and all(map(is_stateful, loaders))):
+            return None
+        return [
+            StatefulRecord(state=encoded(loader.state_dict()), attributes=self._attributes_of(loader).save())
+            for loader in loaders
+        ]
 
     def _find_caveat(self, loaders: Sequence[Any], *, is_stateful: bool) -> str:
         if is_stateful:
@@ -230,7 +171,7 @@ class DataPosition:
         else:
             if self._is_cycled is None and self.layers.is_custom and self.trackers:
                 self._is_cycled = is_any_cycled(tracker.iterator() for tracker in self.trackers)
-            caveat = CYCLE if self._is_cycled else caveat_of(self._origin, self.layers)
+            caveat = CYCLE if self._is_cycled else caveat_of(self._origins.current, self.layers)
         if not caveat and self._others is not None and self._others.has_unsaved_position:
             return UNFOLLOWED
         return caveat
@@ -239,19 +180,24 @@ class DataPosition:
         self, trained: int, untrained: int, loaders: Sequence[Any]
     ) -> tuple[list[LoaderRecord], int]:
         """Return the records of the passes, and how many fetches a replay omits."""
-        journal = self._origin.journal
-        # The batches that rank 0 loads for each fetch of a dispatcher. The workers' states are kept for only
-        # ``LOOKAHEAD`` batches.
+        journal = self._origins.current.journal
+        # With Accelerate's *dispatcher*, rank 0 loads this many batches per fetch and broadcasts them, which
+        # is impossible with placeholders. Other loaders give 0.
         loads = dispatch.loads_per_batch(loaders)
-        # Accelerate's dispatcher needs only two of the trained fetches again: the first and the latest.
+        # So a replay really makes two of the trained fetches, and omits those between: the first, with which
+        # the dispatcher pads its last batch, and the latest, which refills its lookahead. The workers' states
+        # reach back only ``LOOKAHEAD`` batches.
         if loads and trained >= 2 and untrained < LOOKAHEAD:
-            records = [tracker.save_dispatched((trained - 1) * loads, loads) for tracker in journal.trackers]
+            records = [
+                tracker.save_dispatched(skipped=(trained - 1) * loads, head=loads)
+                for tracker in journal.trackers
+            ]
             return records, trained - 2
         return journal.save(trained, untrained, may_skip=dispatch.dispatcher_in(loaders) is None), 0
 
     def _idle_trackers(self) -> dict[int, LoaderTracker]:
         """Return the loaders that a custom wrapper has read before the origin, but not since."""
-        active = self._origin.journal.trackers
+        active = self._origins.current.journal.trackers
         return {
             index: tracker
             for index, tracker in self.layers.trackers.items()
@@ -260,6 +206,18 @@ class DataPosition:
 
     def _save_idle(self, tracker: LoaderTracker) -> LoaderRecord:
         return tracker.save_between_passes(with_attributes=not self.is_finished)
+
+    # --- resuming -------------------------------------------------------------------------------------
+
+    def anticipate(self, saved: PositionRecord) -> None:
+        """Give the next requests the RNG states and the samplers' epochs that they had in the saved job.
+
+        Call after ``begin_epoch``, if the restarted script looks at a batch before ``return_to``. A request
+        to a generator cannot be taken back, so it needs its earlier inputs now. ``Turns`` sets them.
+        """
+        if self._origins.current.journal.is_one_shot and "journal" in saved:
+            owners = self.layers.steering_objects()
+            self._origins.current.turns = Turns(owners, self._context.generators, saved["journal"]["turns"])
 
     def return_to(
         self, saved: PositionRecord, loaders: Sequence[Any], source: Source, *, compares: bool = True
@@ -273,10 +231,9 @@ class DataPosition:
         # A tracker compares the data only if its record describes a first batch.
         if not compares:
             saved = {**saved, "loaders": [{**loader, "first_batch": None} for loader in saved["loaders"]]}
-        records = saved["loaders"]
-        for tracker in self._before_origin:
+        for tracker in self._origins.earlier_trackers:
             tracker.rewind()
-        replay = Replay(self._origin, self.layers, source)
+        replay = Replay(self._origins.current, self.layers, source)
         if saved["stateful"] is None:
             iterator = replay.run_or_reload(saved, loaders)
         else:
@@ -285,21 +242,17 @@ class DataPosition:
             iterator = replay.begin_only(saved)
             for loader, own in zip(loaders, saved["stateful"], strict=True):
                 self._attributes_of(loader).apply(own["attributes"])
-        self._origin = replay.origin
-        self._candidate = None
-        self._has_new_layers = False
+        self._origins.resume_at(replay.origin)
         self._finish_replay(replay, saved, compares=compares)
-        # Warn if neither a tracker's record nor loading the batches again has restored the loader's workers.
-        has_read_again = self.layers.is_custom and saved["stateful"] is None
-        is_untracked = _has_workers(loaders) and saved["is_exact"] and not (records or has_read_again)
-        if is_untracked or any(record["workers"] and record["workers"]["are_lost"] for record in records):
-            _log.warning(LOST_WORKERS, "the training loader")
+        self._warn_of_lost_workers(saved, loaders)
         return iterator
 
     def _finish_replay(self, replay: Replay, saved: PositionRecord, *, compares: bool) -> None:
         """Restore the attributes as they were at the snapshot, and check the order of the data."""
         for tracker, record in replay.resumed_passes():
             if (current := record["current_pass"]) is not None and current["check"] is not None:
+                # ``iterated`` calls ``load_state_dict`` on samplers and on an ``IterableDataset``. One that
+                # has used a *bookmark* has loaded its state in the replay already.
                 tracker.attributes.apply(record["attributes"], iterated=not tracker.has_used_bookmark)
                 if compares:
                     kind = BATCH_CHECK if tracker.is_stream else INDEX_CHECK  # a stream has no indices
@@ -308,6 +261,14 @@ class DataPosition:
             _report_other_order()
         if "wrappers" in saved:
             self.layers.wrappers.apply(saved["wrappers"])
+
+    def _warn_of_lost_workers(self, saved: PositionRecord, loaders: Sequence[Any]) -> None:
+        """Warn if neither a tracker's record nor loading the batches again has restored the workers."""
+        records = saved["loaders"]
+        has_read_again = self.layers.is_custom and saved["stateful"] is None
+        is_untracked = _has_workers(loaders) and saved["is_exact"] and not (records or has_read_again)
+        if is_untracked or any(record["workers"] and record["workers"]["are_lost"] for record in records):
+            _log.warning(LOST_WORKERS, "the training loader")
 
 
 def for_other_ranks(saved: PositionRecord, batches: int) -> PositionRecord:
@@ -320,9 +281,10 @@ def for_other_ranks(saved: PositionRecord, batches: int) -> PositionRecord:
         own = new_pass(current["start"])
         # Draw 0, the first call of the sampler, decides the shuffle. Later draws fit only the old division.
         own["draws"] = {number: draw for number, draw in current["draws"].items() if not number}
-        own["skipped"] = own["placeholders"] = (
-            batches if current["placeholders"] and not current.get("stream") else 0
-        )
+        can_skip = current["placeholders"] and not current.get("stream")
+        if can_skip:  # otherwise, the replay loads every batch
+            own["skipped"] = batches
+            own["placeholders"] = batches
         records.append(LoaderRecord(attributes=empty_record(), current_pass=own, workers=None, total=0))
     return PositionRecord(
         batches=batches,

@@ -7,8 +7,16 @@ A resume *replays* the loop's ``iter`` and ``next`` calls since the *origin*, us
 It yields dummies (*placeholders*) for trained batches. A *stream* is an ``IterableDataset``, and its
 *readers* are the loader's workers, or else the main process.
 
-A ``PositionRecord`` holds a ``LoaderRecord`` per pass, which holds a ``PassRecord``. Checkpoints contain
-these field names, so they must not change.
+Checkpoints contain these field names, so they must not change. The records nest like this::
+
+    ScriptLoadersRecord             only in a hand-written loop
+      FollowedRecord                for each loader that ``Checkpointer`` was given
+        PositionRecord              the outermost record under a framework
+          JournalRecord             the loop's calls since the origin
+          LoaderRecord              for each pass that a replay repeats, usually one
+            PassRecord              the sampler's draws, or a StreamRecord with its Bookmarks
+            WorkersRecord
+            FirstBatchRecord
 """
 
 from __future__ import annotations
@@ -62,10 +70,10 @@ class StreamRecord(TypedDict):
 
 
 class Turn(TypedDict):
-    """The inputs of one call of an iterator. See ``turns``."""
+    """The inputs of one ``next`` call in which a sampler or wrapper may have reshuffled."""
 
     numbers: list[tuple[str, str, Any]]
-    """The owner, the key and the value of each number that the script sets."""
+    """The owner, the key and the value of each numeric attribute that the script sets, such as ``epoch``."""
     random: Sources | None
 
 
@@ -73,6 +81,7 @@ class TurnsRecord(TypedDict):
     calls: int
     turns: dict[int, Turn]
     has_gaps: bool
+    """Whether some turns were dropped to save space."""
 
 
 class ReloadRecord(TypedDict):
@@ -100,7 +109,8 @@ class PassRecord(_OptionalPassEntries):
     skipped: int
     """How many draws a resume makes without loading their samples."""
     placeholders: int
-    """How many batches the training loop had received. A resume yields empty ones in their place."""
+    """How many batches the training loop had received. A resume yields empty ones in their place.
+    They count from the origin, so they are fewer than ``skipped`` if the pass began in an earlier epoch."""
     check: list[int] | None
     """Checksums of the indices and of a stream's latest batch, which differ if the data has changed."""
 
@@ -137,7 +147,7 @@ class _OptionalLoaderEntries(TypedDict, total=False):
 
 
 class LoaderRecord(_OptionalLoaderEntries):
-    """One ``DataLoader``, with its pass and its workers."""
+    """A ``DataLoader`` during one pass, or between two. A loader with two recent passes has two records."""
 
     attributes: AttributesRecord
     """The attributes of the dataset, the sampler and the collate function when the snapshot was taken."""
@@ -163,7 +173,7 @@ class OtherLoadersRecord(TypedDict):
 
 
 class Slot(TypedDict):
-    """An attribute that keeps the iterator of a ``DataLoader``. The numbers are indices of ``Layers``."""
+    """A wrapper's ``self.it = iter(loader)``. ``owner`` and ``loader`` index the wrappers and loaders."""
 
     owner: int
     key: str
@@ -171,18 +181,22 @@ class Slot(TypedDict):
 
 
 class JournalRecord(TypedDict):
-    """What has happened since the origin. ``Journal`` and ``Origin`` describe the fields."""
+    """What has happened since the origin."""
 
     epochs: Any
+    """The number of ``iter`` and ``next`` calls in each epoch."""
     counts: Any
-    """These two are arrays, which a snapshot need not traverse."""
+    """The number of batches in each pass. Like ``epochs``, an array, which a snapshot need not traverse."""
     entries: list[int]
     """The index in ``counts`` of each record in the position's ``loaders``."""
     slots: list[Slot]
     turns: TurnsRecord | None
     is_one_shot: bool
+    """Whether an iterator that cannot start over, such as a generator, existed at the origin."""
     is_regular: bool
+    """Whether the wrappers took batches at a steady rate, and so neither filter nor pack them."""
     is_truncated: bool
+    """Whether a generator was read before the origin, so that a resume is not exact."""
     idle: dict[int, LoaderRecord]
     """The loaders whose latest pass was before the origin, by their index in ``Layers``."""
 
@@ -214,23 +228,30 @@ class PositionRecord(_OptionalPositionEntries):
 
 
 class FollowedRecord(_WrapperEntries):
-    """One loader of a hand-written loop. ``Pass`` and ``FollowedLoader`` describe the fields.
+    """One loader of a hand-written loop. Most fields describe its latest pass.
 
     Release c66d7425 stored the wrappers here, not in the position.
     """
 
     number: int
+    """Counts the loader's passes in this epoch from 1. It is 0 if the pass began earlier."""
     serial: int
+    """Orders the passes of all loaders by their start."""
     offset: int
+    """Converts a batch's index in the pass to its index in the epoch's loop."""
     untrained: int
+    """How many of the fetched batches a resume delivers again, because their step had not ended."""
     is_open: bool
     is_inner: bool
+    """Whether the pass began inside the loop over another loader."""
     is_exhausted: bool
     trained: list[int]
+    """The numbers of this epoch's passes whose loop has made an optimizer update."""
     length: int | None
     batch_size: int | None
     position: PositionRecord
     random: list[tuple[int, Sources]]
+    """The RNG state before some fetches, by their index. That of ``iter`` is -1."""
     first_checksums: list[int]
 
 
@@ -249,7 +270,7 @@ def new_pass(start: RandomState) -> PassRecord:
 
 
 def without_placeholders(record: LoaderRecord) -> LoaderRecord:
-    """Return a record with which a resume loads each batch since the origin."""
+    """Return a record that loads each batch since the origin, for a wrapper that reads or caches them."""
     current = record["current_pass"]
     workers = record["workers"]
     if current is None:

@@ -1,18 +1,22 @@
-"""Repeats the requests of a saved journal, which returns every wrapper and generator to its position.
+"""Repeats a training loop's ``iter`` and ``next`` calls, which returns its wrappers to their position.
 
-A *request* is one ``iter`` or ``next`` call of the training loop. The *journal* counts them from the
-*origin*, usually the start of the epoch, and lists the *passes* (iterations over a ``DataLoader``) that they
-began. A replay restores the state at the origin, and makes as many requests again. Each pass takes its saved
-record, and yields dummies (*placeholders*) for the trained batches. Of a *spent* pass, which was over long
-before, only the length is saved.
+Suppose that a wrapper's ``__iter__`` returns ``zip(a, forever(b))``, where the loader ``b`` has 4 batches.
+After 7 batches, the saved *journal* has::
 
-A journal is *one-shot* if an iterator such as a generator existed at the origin. That iterator cannot start
-over, so the replay gets one attempt, and counts the requests that the restarted script has already made.
+    epochs  = [8]        # the *requests* since the *origin*, the start of the epoch: 1 iter and 7 next
+    counts  = [7, 4, 3]  # the batches of each *pass* (iteration): over a, over b, and over b again
+    entries = [0, 2]     # the passes with a record in ``saved["loaders"]``. Pass 1 is over, or *spent*.
 
-A *tracker* follows one ``DataLoader``, and produces its placeholders. The *layers* are the loaders and the
-wrappers around them, and are *custom* if one is not a known framework's. A position is not ``is_exact`` if it
-was converted for another number of ranks. Such a position has no journal, like one from an older release: its
-origin is the start of the epoch, and it has one record per loader.
+``DataPosition`` calls ``run_or_reload``. That restores the RNG state and the wrappers' attributes at the
+origin, and makes the 8 requests again. As each pass begins, its loader's *tracker* gets the record or the
+count, and yields dummies (*placeholders*) instead of loading the trained batches.
+
+If the script hands the ``zip`` object itself to the loop, it exists before the origin and cannot start over.
+Such a journal is *one-shot*: the replay gets one attempt, and continues after any requests that the restarted
+script has already made.
+
+A position from an older release has no journal, and neither has one that was converted for another number of
+ranks (not ``is_exact``). Its origin is the start of the epoch, and it has one record per loader.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ from procguard.adapters.torch.state.data.layers import Layers
 from procguard.adapters.torch.state.data.origin import Origin
 from procguard.adapters.torch.state.data.progress import ReplayProgress
 from procguard.adapters.torch.state.data.records import (
+    JournalRecord,
     LoaderRecord,
     PassRecord,
     PositionRecord,
@@ -45,7 +50,7 @@ _log.addFilter(once_per_console)
 
 
 class Source(NamedTuple):
-    """How a front end makes its requests."""
+    """How the training loop calls ``iter``."""
 
     iterate: Iterate
     """Begins the resumed epoch."""
@@ -56,10 +61,10 @@ class Source(NamedTuple):
 
 
 class Replay:
-    """One return to a saved position.
+    """One return to a saved position. ``layers`` has the loaders and their wrappers.
 
     Attributes:
-        origin: at first the origin of the restarted loop, and then the origin of the saved job.
+        origin: the origin whose journal counts the requests. Each attempt abandons it for a new one.
     """
 
     def __init__(self, origin: Origin, layers: Layers, source: Source) -> None:
@@ -68,7 +73,14 @@ class Replay:
         self._source = source
 
     def run_or_reload(self, saved: PositionRecord, loaders: Sequence[Any]) -> Iterator[Any]:
-        """Replay, and return the iterator. If a wrapper fails on placeholders, retry with real batches."""
+        """Replay in up to three attempts, and return the iterator of the resumed epoch.
+
+        1. Replay with placeholders.
+        2. If a wrapper raises on a placeholder, replay with real batches.
+        3. If a sampler or an ``IterableDataset`` ends with another ``state_dict()`` than the saved one, call
+           its ``load_state_dict`` first and replay again. This is the last resort, because a sampler that
+           loads "continue at batch 7" would then be advanced by another 7 batches.
+        """
         if "journal" in saved and saved["journal"]["is_one_shot"]:
             return self._run(saved)
         try:
@@ -83,15 +95,14 @@ class Replay:
             )
             saved = {**saved, "loaders": list(map(without_placeholders, saved["loaders"]))}
             iterator = self._run(saved)
-        # The declared state of a stream or sampler may be a position, from which the replay would go astray.
-        # So it is used only if the replay has shown that the attributes are not enough.
         differing = [
             tracker
             for tracker, record in self.resumed_passes()
-            if saved["is_exact"] and _has_gone_astray(tracker, record)
+            if saved["is_exact"] and _state_dict_differs(tracker, record)
         ]
-        # If rank 0 broadcasts the batches, each fetch is a collective, so all ranks retry or none does.
-        if not dispatch.agreed(loaders, bool(differing)):
+        # If rank 0 broadcasts the batches, each fetch is a collective, so rank 0 decides for all.
+        must_retry = dispatch.agreed(loaders, bool(differing))
+        if not must_retry:
             return iterator
         for tracker in differing:
             # The next attempt first calls ``load_state_dict`` on this loader's stream and sampler.
@@ -116,44 +127,41 @@ class Replay:
 
     def _run(self, saved: PositionRecord) -> Iterator[Any]:
         """Make one attempt at the replay, and return the iterator of the resumed epoch."""
-        record = saved.get("journal") or Origin(self.origin.context).save(idle={})
+        saved_journal = saved.get("journal") or Origin(self.origin.context).save(idle={})
+        # What the restarted script, or the previous attempt, has done with the loaders.
         restarted = self.origin.journal
-        done = self._requests_made(restarted) if record["is_one_shot"] else 0
+        done = self._requests_made(restarted) if saved_journal["is_one_shot"] else 0
         for tracker in restarted.trackers:
             tracker.rewind()
-        if not done:
+        if not done:  # otherwise, the wrappers are rightly past the origin
             self._layers.wrappers.apply(saved.get("wrappers_at_start", empty_record()))
+        self.origin = self._restore_origin(saved, saved_journal)
+        with listening(self.origin.pass_begins):
+            # A *slot* is a wrapper's ``self.it = iter(loader)`` from before the origin.
+            for slot in self.origin.slots:
+                self._layers.fill(slot)
+            if saved_journal["is_one_shot"]:
+                self._reopen_passes(restarted, done)
+        epochs = _requests_per_epoch(saved, saved_journal)
+        iterator = self._repeat_requests(epochs, done, self._progress(saved, epochs))
+        self._finish(saved, saved_journal)
+        return iterator
+
+    def _restore_origin(self, saved: PositionRecord, saved_journal: JournalRecord) -> Origin:
+        """Restore the RNG state, and return an origin whose empty journal expects the saved passes."""
         if saved["rng"] is not None:
             restore_generators(saved["rng"], step=0)
         # ``turns`` has the RNG states and epoch numbers from which a running iterator has reshuffled.
-        origin = self.origin = Origin.of(
-            self._layers, self.origin.context, is_one_shot=record["is_one_shot"], turns=record["turns"]
+        origin = Origin.of(
+            self._layers,
+            self.origin.context,
+            is_one_shot=saved_journal["is_one_shot"],
+            turns=saved_journal["turns"],
         )
-        origin.slots = record["slots"]
-        origin.is_truncated = record["is_truncated"]
+        origin.slots = saved_journal["slots"]
+        origin.is_truncated = saved_journal["is_truncated"]  # an inexact position stays inexact
         origin.journal.expect(_expected_passes(saved), merges_passes="journal" not in saved)
-        with listening(origin.pass_begins):
-            # These attributes held the iterator of a pass that was under way at the origin.
-            for slot in origin.slots:
-                self._layers.fill(slot)
-            if record["is_one_shot"]:
-                # ``counts`` has one entry per pass. The first ``carried`` passes were under way at the
-                # origin.
-                self._reopen_passes(restarted, len(restarted.counts) if done else restarted.carried)
-        # The number of requests in each epoch. ``omitted`` counts those that ``dispatch`` lets a replay skip.
-        epochs = list(map(int, record["epochs"]))
-        # The loop may also have requested a batch after the last one. An older record has only the batches.
-        epochs[-1] = max(epochs[-1], 1 + saved["batches"]) - saved.get("omitted", 0)
-        # With placeholders, the time goes into one fetch, which shows its own progress.
-        is_skipping = len(epochs) == 1 and any(current["skipped"] for current in _passes_in(saved))
-        progress = ReplayProgress(0 if is_skipping else sum(epochs) - 1, origin.context.report_progress)
-        iterator = self._repeat_requests(epochs, done, progress)
-        origin.journal.epochs[-1] += saved.get("omitted", 0)
-        origin.journal.is_regular = record["is_regular"]
-        for tracker in origin.journal.trackers:
-            tracker.end_replay()
-        self._restore_idle(record["idle"])
-        return iterator
+        return origin
 
     def _requests_made(self, restarted: Journal) -> int:
         """Return how many requests the restarted script has already repeated, as when it looks at a batch."""
@@ -162,15 +170,18 @@ class Replay:
         # An epoch with one request has only called ``iter``, which has consumed nothing.
         return sum(requests for requests in restarted.epochs if requests > 1)
 
-    def _reopen_passes(self, restarted: Journal, passes: int) -> None:
+    def _reopen_passes(self, restarted: Journal, done: int) -> None:
         """Turn the passes that the restarted script has begun into the first saved ones."""
+        # If all requests are repeated, they begin their own passes again. That leaves those from before the
+        # origin (``carried``), such as the pass over ``a`` that creating the ``zip`` has begun.
+        passes = len(restarted.counts) if done else restarted.carried
         trackers = {entry.index: entry.tracker for entry in restarted.entries if entry.ended is None}
         for index, count in enumerate(restarted.counts[:passes]):
             if index in trackers and trackers[index].iterator() is not None:
                 trackers[index].reopen(count)
-            else:
+            else:  # the pass is over, and only needs counting
                 self.origin.journal.pass_was_repeated(count)
-        self.origin.journal.take_stock()
+        self.origin.journal.take_stock()  # counts the batches that ``reopen`` has taken
 
     def _repeat_requests(self, epochs: list[int], done: int, progress: ReplayProgress) -> Iterator[Any]:
         """Make the given number of requests in each epoch, except for the first ``done`` overall."""
@@ -191,6 +202,20 @@ class Replay:
         journal.epochs = array("q", epochs)
         return iterator
 
+    def _progress(self, saved: PositionRecord, epochs: list[int]) -> ReplayProgress:
+        # A loader skips all its trained batches in one fetch, which shows its own progress.
+        is_skipping = len(epochs) == 1 and any(current["skipped"] for current in _passes_in(saved))
+        return ReplayProgress(0 if is_skipping else sum(epochs) - 1, self.origin.context.report_progress)
+
+    def _finish(self, saved: PositionRecord, saved_journal: JournalRecord) -> None:
+        """Leave the journal and the loaders as the saved job had them, for training and later snapshots."""
+        journal = self.origin.journal
+        journal.epochs[-1] += saved.get("omitted", 0)  # the saved job did make these requests
+        journal.is_regular = saved_journal["is_regular"]
+        for tracker in journal.trackers:
+            tracker.end_replay()
+        self._restore_idle(saved_journal["idle"])
+
     def _restore_idle(self, records: dict[int, LoaderRecord]) -> None:
         """Restore the loaders that have had no pass since the origin."""
         for index, record in records.items():
@@ -200,6 +225,16 @@ class Replay:
                 tracker.attributes.apply(record["attributes"])
                 tracker.resume = {**record, "attributes": empty_record(), "first_batch": None}
                 tracker.total = record["total"]
+
+
+def _requests_per_epoch(saved: PositionRecord, saved_journal: JournalRecord) -> list[int]:
+    """Return how many requests the replay makes in each epoch since the origin."""
+    epochs = list(map(int, saved_journal["epochs"]))
+    # The journal also counts a request after the last batch. A position without one has only the batches.
+    epochs[-1] = max(epochs[-1], 1 + saved["batches"])
+    # Accelerate's dispatcher needs only its first fetch and the latest ones again. See ``dispatch``.
+    epochs[-1] -= saved.get("omitted", 0)
+    return epochs
 
 
 def _passes_in(saved: PositionRecord) -> list[PassRecord]:
@@ -218,7 +253,7 @@ def _expected_passes(saved: PositionRecord) -> list[LoaderRecord | int]:
     return [*passes, *saved["loaders"][len(entries) :]]
 
 
-def _has_gone_astray(tracker: LoaderTracker, record: LoaderRecord) -> bool:
+def _state_dict_differs(tracker: LoaderTracker, record: LoaderRecord) -> bool:
     """Return whether the replay has left a stream or sampler with another state than the saved one."""
     # A *bookmark* is a stream's saved state, which was already verified when it was loaded.
     if record["current_pass"] is None or tracker.has_used_bookmark:

@@ -1,19 +1,25 @@
 """All loaders of a hand-written loop. Their requests show where one step ends and the next one begins.
 
-This serves ``Checkpointer(loader=...)``. The script's ``iter(loader)`` arrives at ``_begin_pass``, and begins
-a *pass*. Each ``next`` is a *request*, and arrives at ``_request``.
+A *pass* is one iteration over a loader, and a *request* is one ``next`` call. If ``Checkpointer`` was given
+both of these loaders, the script causes the calls on the right, some of them through ``EpochLoop``::
 
-Of the open passes, the one that was read first in this epoch is the *leader*. A request for its next batch is
-the top of the loop's body, which is the only place that a restarted script can return to.
+    for epoch in checkpointer.epochs(3):  # begin_epoch
+        for batch in train:               # _begin_pass, then _request for each batch
+            ...
+            optimizer.step()              # updated, so the next _request ends the step
+        for batch in validation:          # _begin_pass, as an evaluation, which ends no step
+            ...                           # end_epoch
 
-``EpochLoop`` calls ``begin_epoch``, ``updated`` and ``end_epoch``. After a restart, it sets ``saved``, and
-the script runs until it requests a batch of the interrupted pass. A pass's ``number`` counts from 1 in each
-epoch, and is 0 if the pass began earlier. Its ``untrained`` batches belong to a step that has not ended.
+Of the loaders with an open pass, the one that was read first in this epoch is the *leader*: in ``zip(a, b)``,
+that is ``a``. A request for its next batch is the top of the loop's body, which is the only place that a
+restarted script can return to. So that is where a step ends, and where a snapshot calls ``save``.
 
-A pass's ``serial`` orders the passes of all loaders by their start, and ``is_inner`` means that it began
-inside the leader's loop. Its ``offset`` is the loop's index for its first batch. The script iterates over a
-``Batches``, whose ``source`` is the loader's real iterator, and whose ``held`` batches were fetched ahead. A
-*stateful* loader saves its own position. ``OtherLoaders`` covers the loaders that were not passed.
+After a restart, ``EpochLoop`` sets ``saved``, and the script runs the interrupted epoch from its top. At its
+first request to ``train``, ``_approach_position`` returns all loaders to the saved batch.
+
+Each loader has a ``FollowedLoader``, whose ``latest`` is the ``Pass`` with the counters. The script iterates
+over a ``Batches``, which has the real iterator (``source``) and the batches that were fetched ahead
+(``held``).
 """
 
 from __future__ import annotations
@@ -61,7 +67,8 @@ class Loop(Protocol):
 
     def batch_fetched(self, batch: Any, *, is_leading: bool, is_evaluation: bool) -> None: ...
 
-    def returning(self) -> AbstractContextManager[None]: ...
+    def returning(self) -> AbstractContextManager[None]:
+        """Wrap the return to the saved batch. Undoes what the restarted script has changed on its way."""
 
 
 class _TrainingPass(NamedTuple):
@@ -92,7 +99,7 @@ class ScriptLoaders:
         self._report_progress = report_progress
         self._thread = threading.get_ident()
         self._others = OtherLoaders()
-        self._permanent: int | None = None
+        self._loaders_before_epoch: int | None = None
         """How many loaders were added before this epoch. None between two epochs."""
         self._by_first_request: list[FollowedLoader] = []
         self._training: _TrainingPass | None = None
@@ -101,6 +108,7 @@ class ScriptLoaders:
         self._unclaimed: dict[FollowedLoader, Batches] = {}
         """The restored passes that the script will begin inside the loop's body."""
         self._serial = 0
+        """Numbers the passes of all loaders in the order of their start."""
         self._batches_per_step = 1
         self._was_left = False
         """Whether the script has left a training pass early. That pass is still saved as open."""
@@ -115,21 +123,22 @@ class ScriptLoaders:
             intercept(loader, partial(self._begin_pass, followed))
 
     def begin_epoch(self) -> None:
-        self._permanent = len(self.followed)
+        self._loaders_before_epoch = len(self.followed)
         self._by_first_request = []
         for followed in self.followed:
-            followed.trained = []
+            followed.training_passes = []
             if (state := followed.latest) is not None:
+                # An epoch numbers its own passes from 1.
                 state.number = 0
                 # If the pass continues into this epoch, its next batch has the index 0.
                 state.offset = -state.fetched
                 state.has_trained = False
 
     def end_epoch(self) -> None:
-        if self._permanent is not None:
-            self._drop_from(self._permanent)
-        self._permanent = self._training = self._resumed = None
-        self._mark_as_trained()
+        if self._loaders_before_epoch is not None:
+            self._drop_from(self._loaders_before_epoch)
+        self._loaders_before_epoch = self._training = self._resumed = None
+        self._consume_delivered_batches()
 
     def leave_pass(self) -> bool:
         """The script has left its loops. Return whether it has done so in the middle of a training pass."""
@@ -137,9 +146,9 @@ class ScriptLoaders:
             return False
         leader, state = self._training
         if self._loop.is_step_complete:
-            self._mark_as_trained()
+            self._consume_delivered_batches()
         is_at_end = state.is_exhausted or state.fetched - state.untrained == leader.length
-        self._was_left = state is leader.latest and not (is_at_end or self._is_partner_at_end(state))
+        self._was_left = state is leader.latest and not (is_at_end or self._is_zip_at_end(state))
         return self._was_left
 
     def close(self) -> None:
@@ -156,17 +165,148 @@ class ScriptLoaders:
 
     # --- following ----------------------------------------------------------------------------------
 
+    def _begin_pass(self, owner: FollowedLoader) -> Iterator[Any]:
+        """Handle ``iter(loader)``. A pass in another thread gets a plain iterator, and is not followed."""
+        if threading.get_ident() != self._thread:
+            return owner.iterate()
+        self._loop.poll_updates()
+        previous = owner.latest
+        leader = self._leader()
+        # The resume has restored a pass that the script opens inside the leader's loop.
+        if (restored := self._unclaimed.pop(owner, None)) is not None and leader is not None:
+            return restored
+        has_trained = previous is not None and previous.has_trained
+        # The body of ``for batch in train`` iterates over ``train`` too. The outer pass stays the followed
+        # one.
+        interrupts_own_pass = (
+            previous and has_trained and owner is leader and previous.fetched != owner.length
+        )
+        if interrupts_own_pass:
+            return owner.iterate()
+        # A pass that only inspected or evaluated data does not keep its loader's claim to lead.
+        if owner in self._by_first_request and not has_trained:
+            self._by_first_request.remove(owner)
+        state = self._new_pass(owner, is_inner=leader not in (None, owner))
+        self._loop.pass_continues(may_evaluate=state.is_evaluation)
+        batches = Batches(owner, state, self._request, self._dropped)
+        # While a resume is pending, the pass begins only at its first request, which may return to the saved
+        # batch instead.
+        owner.latest = state
+        if self.saved is None:
+            owner.begin(batches)
+        return batches
+
+    def _new_pass(self, owner: FollowedLoader, *, is_inner: bool) -> Pass:
+        """Number and classify a pass. ``is_inner`` means that it begins in the loop over another loader."""
+        previous = owner.latest
+        self._serial += 1
+        state = Pass(number=previous.number + 1 if previous else 1, serial=self._serial, is_inner=is_inner)
+        if previous and previous.is_exhausted and sys.exc_info()[0] is StopIteration:
+            # The script runs ``except StopIteration: it = iter(loader); batch = next(it)``. A resume skips
+            # earlier passes by making them empty, which would make that ``next`` raise. So this counts as the
+            # same pass, whose batch indices continue.
+            state.number = previous.number
+            state.offset = previous.offset + previous.fetched
+        elif owner.length and not is_inner and any(followed.training_passes for followed in self.followed):
+            # After training, rank 0 alone may run ``next(iter(loader))`` to plot a batch. Ending a step needs
+            # all ranks, so the pass counts as an evaluation until an update follows. But a new pass of
+            # ``while True: yield from loader`` must end the step, as ranks with longer passes do.
+            # The frames above are ``_begin_pass``, the intercepted ``__iter__``, and its caller.
+            state.is_evaluation = not is_called_by_generator(depth=3)
+        return state
+
+    def _request(self, batches: Batches) -> Any:
+        """Handle ``next(batches)``: finish a pending resume, end a complete step, and return a batch."""
+        owner = batches.owner
+        state = batches.state
+        is_followed = state is owner.latest and threading.get_ident() == self._thread
+        if not is_followed:
+            if batches.source is None:
+                batches.source = owner.iterate()
+            return batches.held.popleft() if batches.held else next(batches.source)
+        self._loop.poll_updates()
+        is_in_epoch = self._loaders_before_epoch is not None
+        # A pending resume ignores a look at the data before the loop.
+        if self.saved is not None and is_in_epoch:
+            self._approach_position(self.saved, owner, state)
+        if batches.source is None:
+            owner.begin(batches, self.saved and self._fitted(self.saved, self.followed.index(owner)))
+        if owner not in self._by_first_request:
+            self._by_first_request.append(owner)
+        if not state.fetched:
+            state.is_evaluation |= self._loop.is_evaluating()
+        is_leading = owner is self._leader()
+        is_resume_pending = self.saved is not None
+        is_training = not (state.is_evaluation or is_resume_pending)
+        try:
+            if is_leading and is_training:
+                self._training = _TrainingPass(owner, state)
+                self._loop.pass_continues()
+                if self._loop.is_step_complete:
+                    self._end_step(batches)
+            if not batches.held:
+                owner.fetch(batches)
+        except StopIteration:
+            if is_training:
+                self._pass_ended()
+            raise
+        self._loop.batch_fetched(batches.held[0], is_leading=is_leading, is_evaluation=state.is_evaluation)
+        return batches.held.popleft()
+
     def updated(self) -> None:
         """Mark the leader's pass as a training pass.
 
         Call after the first update that follows a batch of the leader.
         """
         if (leader := self._leader()) is not None and (state := leader.latest) is not None:
-            if not state.has_trained and state.number not in leader.trained:
-                leader.trained.append(state.number)
+            if not state.has_trained and state.number not in leader.training_passes:
+                leader.training_passes.append(state.number)
             state.has_trained = True
             state.is_evaluation = False
             self._batches_per_step = max(1, state.untrained)
+
+    def _end_step(self, batches: Batches) -> None:
+        """End the step at the leader's request for its next batch.
+
+        A step ends only if a batch follows, because scripts do not expect an empty pass after a resume.
+
+        The exception is a pass that is empty anyway, since other ranks' passes may not be.
+        """
+        owner = batches.owner
+        state = batches.state
+        self._consume_delivered_batches()
+        # A *stateful* loader saves its own position, which fetching ahead would move. So its length decides.
+        is_stateful_at_end = owner.is_stateful and state.fetched == owner.length
+        if self._is_zip_at_end(state) or is_stateful_at_end:
+            return
+        # A pass's first batch is fetched ahead despite a known length, so that a resume can compare it.
+        is_in_middle = 0 < state.fetched < (owner.length or 0)
+        expects_batch = owner.is_stateful or batches.held or is_in_middle
+        if not expects_batch:
+            with suppress(StopIteration):
+                owner.fetch(batches, is_ahead=True)
+        is_empty_pass = state.is_exhausted and not state.fetched
+        if not state.is_exhausted or is_empty_pass:
+            self._loop.end_step(is_inside_pass=state.fetched > len(batches.held))
+        if state.is_exhausted:
+            raise StopIteration
+
+    def _is_zip_at_end(self, leading: Pass) -> bool:
+        """Return whether ``zip`` is about to stop because of a shorter loader."""
+        for followed in self.followed:
+            state = followed.latest
+            # ``zip`` begins its other passes in the same epoch, after the leader's and before any request.
+            # They then advance with the leader, at most one batch behind.
+            is_partner = state and state.number and state.serial > leading.serial and not state.is_inner
+            if state and is_partner and state.fetched == followed.length:
+                return 0 <= leading.fetched - state.fetched <= 1
+        return False
+
+    def _consume_delivered_batches(self) -> None:
+        """Keep a resume from delivering the received batches again. It repeats the ``untrained`` ones."""
+        for state in filter(None, (followed.latest for followed in self.followed)):
+            batches = state.get_iterator()
+            state.untrained = 0 if batches is None else len(batches.held)
 
     def _dropped(self) -> None:
         """Handle an iterator that the script has dropped.
@@ -185,117 +325,6 @@ class ScriptLoaders:
             (followed for followed in self._by_first_request if followed.latest and followed.latest.is_open),
             None,
         )
-
-    def _begin_pass(self, owner: FollowedLoader) -> Iterator[Any]:
-        """Handle ``iter(loader)``. A pass in another thread, or nested in the leader's, is not followed."""
-        if threading.get_ident() != self._thread:
-            return owner.iterate()
-        self._loop.poll_updates()
-        previous = owner.latest
-        leader = self._leader()
-        if (restored := self._unclaimed.pop(owner, None)) is not None and leader is not None:
-            return restored
-        has_trained = previous is not None and previous.has_trained
-        is_nested = previous and has_trained and owner is leader and previous.fetched != owner.length
-        if is_nested:
-            return owner.iterate()
-        # A pass that only inspected or evaluated data does not keep its loader's claim to lead.
-        if owner in self._by_first_request and not has_trained:
-            self._by_first_request.remove(owner)
-        self._serial += 1
-        state = Pass(previous.number + 1 if previous else 1, self._serial, leader not in (None, owner))
-        if previous and previous.is_exhausted and sys.exc_info()[0] is StopIteration:
-            # A loop that restarts its iterator in an ``except`` block could not skip an empty pass.
-            state.number = previous.number
-            state.offset = previous.offset + previous.fetched
-        elif owner.length and not state.is_inner and any(followed.trained for followed in self.followed):
-            # One rank may only look at a batch. But a generator that cycles through a loader must end every
-            # step, because the ranks' passes may end at different ones.
-            state.is_evaluation = not is_called_by_generator(2)
-        self._loop.pass_continues(may_evaluate=state.is_evaluation)
-        batches = Batches(owner, state, self._request, self._dropped)
-        # While a resume is pending, the pass begins only at its first request, which may return to the saved
-        # batch instead.
-        owner.latest = state
-        if self.saved is None:
-            owner.begin(batches)
-        return batches
-
-    def _request(self, batches: Batches) -> Any:
-        """Handle ``next(batches)``: finish a pending resume, end a complete step, and return a batch."""
-        owner = batches.owner
-        state = batches.state
-        if state is not owner.latest or threading.get_ident() != self._thread:
-            if batches.source is None:
-                batches.source = owner.iterate()
-            return batches.held.popleft() if batches.held else next(batches.source)
-        self._loop.poll_updates()
-        # Only a request inside an epoch can be the interrupted one, unlike a look at the data before the
-        # loop.
-        if self.saved is not None and self._permanent is not None:
-            self._approach_position(self.saved, owner, state)
-        if batches.source is None:
-            owner.begin(batches, self.saved and self._fitted(self.saved, self.followed.index(owner)))
-        if owner not in self._by_first_request:
-            self._by_first_request.append(owner)
-        if not state.fetched:
-            state.is_evaluation |= self._loop.is_evaluating()
-        is_leading = owner is self._leader()
-        is_training = not state.is_evaluation and self.saved is None
-        try:
-            if is_leading and is_training:
-                self._training = _TrainingPass(owner, state)
-                self._loop.pass_continues()
-                if self._loop.is_step_complete:
-                    self._end_step(batches)
-            if not batches.held:
-                owner.fetch(batches)
-        except StopIteration:
-            if is_training:
-                self._pass_ended()
-            raise
-        self._loop.batch_fetched(batches.held[0], is_leading=is_leading, is_evaluation=state.is_evaluation)
-        return batches.held.popleft()
-
-    def _end_step(self, batches: Batches) -> None:
-        """End the step at the leader's request for its next batch.
-
-        A step ends only if a batch follows, because scripts do not expect an empty pass after a resume.
-
-        The exception is a pass that is empty anyway, since other ranks' passes may not be.
-        """
-        owner = batches.owner
-        state = batches.state
-        self._mark_as_trained()
-        # No batch follows in these cases. A stateful loader is judged by its length, because fetching ahead
-        # would move the position that it saves.
-        if self._is_partner_at_end(state) or (owner.is_stateful and state.fetched == owner.length):
-            return
-        # The first batch is fetched early for another reason: a resume then has contents to compare.
-        if not (owner.is_stateful or batches.held or 0 < state.fetched < (owner.length or 0)):
-            with suppress(StopIteration):
-                owner.fetch(batches, is_ahead=True)
-        if not (state.is_exhausted and state.fetched):
-            self._loop.end_step(is_inside_pass=state.fetched > len(batches.held))
-        if state.is_exhausted:
-            raise StopIteration
-
-    def _is_partner_at_end(self, leading: Pass) -> bool:
-        """Return whether ``zip`` is about to stop because of a shorter loader."""
-        for followed in self.followed:
-            state = followed.latest
-            # ``zip`` begins its other passes in the same epoch, after the leader's and before any request.
-            # They then advance with the leader, at most one batch behind.
-            is_partner = state and state.number and state.serial > leading.serial and not state.is_inner
-            if state and is_partner and state.fetched == followed.length:
-                return 0 <= leading.fetched - state.fetched <= 1
-        return False
-
-    def _mark_as_trained(self) -> None:
-        """Count all delivered batches as trained, so that a resume does not deliver them again."""
-        for state in filter(None, (followed.latest for followed in self.followed)):
-            batches = state.get_iterator()
-            state.untrained = 0 if batches is None else len(batches.held)
 
     # --- saving and resuming ------------------------------------------------------------------------
 

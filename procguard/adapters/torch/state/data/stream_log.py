@@ -1,4 +1,4 @@
-"""What the main process knows about the readers of a stream, and how it sends them to a saved batch.
+"""What the main process knows about the readers of a stream, and how it has them seek to a saved batch.
 
 A *stream* is an ``IterableDataset``, of which each reader has its own copy. For one *pass* (iteration), the
 log counts each reader's batches, and keeps its latest *bookmark*: a state from which it can continue. A
@@ -46,25 +46,30 @@ class StreamLog:
         if len(self._recent) > self._history:
             self._add(self._settled, *self._recent.popleft())
 
-    def save(self, batches: int, head: int) -> StreamRecord:
-        """Return the record after ``batches`` batches, of which a resume delivers the first ``head``."""
+    def save(self, batches: int, head_length: int) -> StreamRecord:
+        """Return the record after ``batches`` batches. A resume delivers the first ``head_length`` again."""
         record = _fitted(self._settled, len(self._settled["batches"]))
         for entry in list(self._recent)[: max(0, batches - sum(record["batches"]))]:
             self._add(record, *entry)
-        del record["head"][head:]
+        del record["head"][head_length:]
         return record
 
     def _add(self, record: StreamRecord, reader: int, bookmark: Bookmark | None) -> None:
-        if len(record["head"]) == sum(record["batches"]) < self._history:
+        head_has_every_batch = len(record["head"]) == sum(record["batches"])
+        # The dispatcher's first fetch takes at most one batch per rank, and ``history`` is more than that.
+        if head_has_every_batch and len(record["head"]) < self._history:
             record["head"].append(reader)
         record["batches"][reader] += 1
         record["bookmarks"][reader] = bookmark or record["bookmarks"][reader]
         record["next_reader"] = (reader + 1) % len(record["batches"])
 
-    def seek(self, ask: Ask, index: Any, report: Callable[[], None]) -> tuple[list[Any], list[SeekReply]]:
+    def seek(
+        self, ask: Ask, index: Any, report_progress: Callable[[], None]
+    ) -> tuple[list[Any], list[SeekReply]]:
         """Move all readers to the saved position.
 
-        Return the first batches, as far as the record asks for them, and the readers' last replies.
+        Return the first batches, as far as the record asks for them, and the readers' last replies. ``index``
+        is what the loader passes to each fetch. For a stream, it only gives the batch size.
         """
         saved = self._settled
         requests = {
@@ -72,20 +77,21 @@ class StreamLog:
             for reader, batches in enumerate(saved["batches"])
         }
         replies: dict[int, SeekReply] = {}
-        progress = ReplayProgress(sum(saved["batches"]), report)
+        progress = ReplayProgress(sum(saved["batches"]), report_progress)
         # A reader replies at intervals before it is done, so that a long seek is not taken for a hang.
         while requests:
             replies |= ask(requests)
             requests = {
                 reader: request for reader, request in requests.items() if not replies[reader].is_done
             }
+            # One rejected bookmark is enough to show, and any text sorts after the empty string.
             problem = max(reply.problem for reply in replies.values())
             progress.update(
                 sum(reply.batches for reply in replies.values()),
                 problem and f". The stream's state {problem}",
             )
-        head = [replies[reader].head.pop(0) for reader in saved["head"] if replies[reader].head]
-        return head, list(replies.values())
+        first_batches = [replies[reader].head.pop(0) for reader in saved["head"] if replies[reader].head]
+        return first_batches, list(replies.values())
 
 
 def _fitted(saved: StreamRecord | None, readers: int) -> StreamRecord:
@@ -98,10 +104,10 @@ def _fitted(saved: StreamRecord | None, readers: int) -> StreamRecord:
             next_reader=saved["next_reader"],
         )
     total = 0 if saved is None else sum(saved["batches"])
-    head = 0 if saved is None else len(saved["head"])
+    head_length = 0 if saved is None else len(saved["head"])
     return StreamRecord(
         batches=[len(range(reader, total, readers)) for reader in range(readers)],
         bookmarks=[None] * readers,
-        head=[number % readers for number in range(head)],
+        head=[number % readers for number in range(head_length)],
         next_reader=total % readers,
     )

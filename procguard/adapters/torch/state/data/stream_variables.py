@@ -1,11 +1,12 @@
 """The variables of the script's code behind a stream: attributes, closures, globals and generators' locals.
 
-A state that omits one of them, such as the set in a filter for duplicates, can yield the right samples for
-a long time. Libraries are trusted to declare what the next samples do not reveal.
+A *stream* is an ``IterableDataset``. Suppose that it filters duplicates with a set ``seen``, which its
+``state_dict()`` omits. After ``load_state_dict``, the next samples are probably right, and later ones are
+not. So ``StreamReader`` stores the result of ``summarize``, such as ``Stream.seen=size 500``. A resume loads
+the state and summarizes again. If a stored entry is missing, it undoes the attempt with the result of
+``backup``, and reads the stream from its start.
 
-A *stream* is an ``IterableDataset``, and its *state* is the result of its ``state_dict()``. ``StreamReader``
-stores the result of ``summarize`` with a state, and rejects the state in a resume if the summary differs.
-``backup`` lets it undo that attempt.
+Variables in installed libraries are not examined. Their state is only checked against the next samples.
 """
 
 from __future__ import annotations
@@ -50,7 +51,18 @@ class Variable(NamedTuple):
 
 
 def summarize(roots: Iterable[Any]) -> list[str]:
-    """Return ``name=summary`` for what can steer later samples."""
+    """Return ``name=summary`` for what can steer later samples.
+
+    | Variable | Summary | What a difference reveals |
+    |---|---|---|
+    | Any RNG | checksum | A shuffle whose generator the state omits |
+    | ``SHARED`` scalar or container | checksum | A global that nothing restores, such as a count of samples |
+    | Attribute or local container | size | An omitted buffer, or set of seen samples |
+    | Local integer | value | An omitted counter in a running generator |
+
+    Scalar attributes need no entry, because ``StreamReader`` restores them itself. A ``LOG`` is never read.
+    Empty containers and zeros in the last two rows have accumulated nothing.
+    """
     found = set()
     for name, scope, value, _ in _variables(roots):
         if rng.is_generator(value):
@@ -65,7 +77,7 @@ def summarize(roots: Iterable[Any]) -> list[str]:
 
 
 def is_number(entry: str) -> bool:
-    """Return whether an entry of ``summarize`` has a plain integer as its summary."""
+    """Return whether an entry has a plain integer. ``StreamReader`` ignores those that stay constant."""
     return entry.rpartition("=")[2].lstrip("-").isdecimal()
 
 
@@ -124,6 +136,7 @@ def _contents_of(value: Any) -> tuple[list[Variable], list[Any]]:
 def _shared_variables(function: FunctionType) -> Iterator[Variable]:
     code = function.__code__
     namespace = function.__globals__
+    # A name is *consulted* unless the function only adds to it, as in ``log.append(x)`` or ``calls += 1``.
     scopes = dict.fromkeys(consulted_names(code), Scope.SHARED)
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         for value in referents(cell):

@@ -1,14 +1,21 @@
 """Reads a *stream* (an ``IterableDataset``) in one process, and returns it to a batch after a restart.
 
 A stream's ``state_dict()`` may omit something, such as a shuffle buffer. So a *bookmark* holds that state
-together with checksums of the batches that followed. A resume uses the state only if it yields those batches
-again, and leaves the script's variables as they were. Otherwise, it reads the stream from its start.
+together with evidence of what followed. With 16 samples per batch, ``fetch`` builds a bookmark over two
+batches, and ``_try_bookmark`` retraces them in a resume:
 
-Besides the state and the checksums, a bookmark has three views of the stream. Its ``random`` entry holds the
-RNG state and the dataset's scalars, which a resume assigns before it loads the state. Its ``members`` are the
-attributes one batch later, with which a resume removes what ``load_state_dict`` has left behind. Its
-``variables`` summarize the script's attributes, globals and generators' locals, and are only compared. They
-reveal omitted state that the next batches do not, such as the set in a filter for duplicates.
+| When | Training stores | A resume |
+|---|---|---|
+| After batch 16 | ``random``: the RNG state and the dataset's scalars | assigns them |
+| | ``states``: the ``state_dict()`` | loads it |
+| After batch 17 | ``checksums`` of that batch | compares them |
+| | ``members``: the simple attributes | undoes what ``load_state_dict`` has left behind |
+| Before batch 18 | ``later_rng``, if training draws from the same RNG | restores it |
+| After batch 18 | ``checksums`` of that batch | compares them |
+| | ``variables``, such as the size of a set of seen samples | compares them |
+
+If everything matches, ``seek`` continues from batch 19 to the saved batch. Otherwise, it undoes the attempt,
+and reads the stream from its start.
 """
 
 from __future__ import annotations
@@ -35,6 +42,8 @@ FREE_COST_S = 0.02
 OVERHEAD = 0.005
 """Bookmarks that cost more than ``FREE_COST_S`` are spaced out, to take this fraction of the time."""
 REPLY_S = 0.5
+_NEVER = inf
+"""When the next bookmark is due if the stream has no working ``state_dict``."""
 
 
 @dataclass
@@ -92,15 +101,15 @@ class StreamReader:
         self._attributes = attributes
         self._read_random = read_random
         self._shares_rng = shares_rng
-        self._start = stream_members.Start(attributes) if is_resuming else None
+        self._backup = stream_members.StreamBackup(attributes) if is_resuming else None
         self._iterator, self._fetch = open_fetcher()
         self._batches = 0
-        self._constants: set[str] | None = None
+        self._first_numbers: set[str] | None = None
         """The numeric entries of ``_variables`` after the first batch. Bookmarks omit the unchanged ones."""
         self._seeking: Iterator[SeekReply] | None = None
         self.new_bookmark: Bookmark | None = None
         self._unfinished: Bookmark | None = None
-        self._due_at = 0.0 if self._owners() else inf
+        self._due_at = 0.0 if self._owners() else _NEVER
         self._cost_s = 0.0
 
     def _owners(self) -> dict[str, Any]:
@@ -118,40 +127,39 @@ class StreamReader:
     def fetch(self, index: Any) -> Any:
         """Load the next batch, and begin or extend a bookmark if one is due."""
         self.new_bookmark = None
-        # ``_due_at`` is infinite if the stream has no working ``state_dict``.
         is_due = self._batches and not self._batches % INTERVAL_BATCHES and time.monotonic() >= self._due_at
         if self._unfinished is None and is_due:
-            self._measured(self._begin_bookmark)
+            self._run_or_disable(self._begin_bookmark)
         elif self._unfinished is not None and self._shares_rng:
             self._unfinished["later_rng"].append(rng.generator_state())
         batch = self._next(index)
         if self._unfinished is not None:
             # ``index`` has one item per sample, or is None if the loader does not batch.
-            self._measured(lambda: self._extend_bookmark(batch, len(index or [None])))
+            self._run_or_disable(lambda: self._extend_bookmark(batch, len(index or [None])))
         return batch
 
     def _next(self, index: Any) -> Any:
         batch = self._fetch(index)
         self._batches += 1
-        if self._constants is None and self._due_at < inf:
-            self._measured(self._find_constants)
+        if self._first_numbers is None and self._due_at < _NEVER:
+            self._run_or_disable(self._record_first_numbers)
         return batch
 
     def _variables(self) -> set[str]:
         """Return ``name=summary`` for each variable. A summary is a number, a size or a checksum."""
         return set(stream_variables.summarize([self._dataset, self._iterator]))
 
-    def _find_constants(self) -> None:
-        self._constants = set(filter(stream_variables.is_number, self._variables()))
+    def _record_first_numbers(self) -> None:
+        self._first_numbers = set(filter(stream_variables.is_number, self._variables()))
 
-    def _measured(self, work: Callable[[], None]) -> None:
+    def _run_or_disable(self, work: Callable[[], None]) -> None:
         """Do ``work`` for a bookmark, and add up its cost. An error turns bookmarks off for this reader."""
         began_at = time.thread_time()
         try:
             work()
         except Exception:  # noqa: BLE001  # the script itself may never call ``state_dict``
             self._unfinished = None
-            self._due_at = inf
+            self._due_at = _NEVER
         self._cost_s += time.thread_time() - began_at
 
     def _begin_bookmark(self) -> None:
@@ -179,9 +187,9 @@ class StreamReader:
             bookmark["members"] = stream_members.describe(self._attributes.graph)
         bookmark["checksums"].append(checksums)
         if len(bookmark["checksums"]) >= max(CHECKED_BATCHES_MIN, ceil(CHECKED_SAMPLES / batch_size)):
-            # A constant, such as the starting position, rightly differs in an iteration that begins at the
-            # bookmark.
-            bookmark["variables"] = sorted(self._variables().difference(self._constants or ()))
+            # A local ``start = self.position`` is 0 throughout this iteration, but 256 in one that begins at
+            # the bookmark. So numbers that have not changed since the first batch are not compared.
+            bookmark["variables"] = sorted(self._variables().difference(self._first_numbers or ()))
             self.new_bookmark = bookmark
             self._unfinished = None
             self._due_at = time.monotonic() + (self._cost_s - FREE_COST_S) / OVERHEAD
@@ -193,7 +201,7 @@ class StreamReader:
         self._seeking = self._seeking or self._seek(request)
         reply = next(self._seeking)
         if reply.is_done:
-            self._seeking = self._start = None
+            self._seeking = self._backup = None
         return reply
 
     def _seek(self, request: Seek) -> Iterator[SeekReply]:
@@ -222,20 +230,21 @@ class StreamReader:
 
     def _rewind(self) -> None:
         """Drop the iterator, and return the stream to its state from before the iteration."""
-        assert self._start is not None
+        assert self._backup is not None
         # A generator's ``finally`` block may change the dataset, so it runs first.
         self._iterator = None
         self._fetch = lambda index: None
         self._batches = 0
-        self._constants = None
-        self._start.restore()
+        self._first_numbers = None
+        self._backup.restore()
 
     def _try_bookmark(self, bookmark: Bookmark, index: Any) -> str:
         """Load a bookmark and check the next batches. Return what is wrong, or an empty string."""
         self._rewind()
         graph = self._attributes.graph
         states = decoded(bookmark["states"])
-        # The record includes unchanged attributes. Marking them would add them to every later snapshot.
+        # The record includes unchanged attributes. ``marks=False`` keeps them from counting as changed, which
+        # would add them to every later snapshot.
         self._attributes.apply(bookmark["random"]["attributes"], marks=False)
         before = stream_members.describe(graph)
         if "dataset" in states:

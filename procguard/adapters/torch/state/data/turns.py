@@ -1,10 +1,12 @@
-"""Records the inputs of a running iterator, so that a replay can give it the same ones.
+"""Records the inputs of a running iterator, so that a resume can give it the same ones.
 
-An endless sampler or generator reshuffles in the middle of its iteration, from the RNG state or the epoch of
-that moment. A *turn* is a call that has drawn random numbers, or before which the script has set a number.
+Take an endless sampler that reshuffles every 100 batches, from the global RNG and its ``epoch``. After a
+restart, a *replay* repeats its ``next`` calls without the training between them. Call 100 would then see
+another RNG state and another epoch.
 
-The *numbers* are the numeric attributes of samplers and wrappers, such as ``epoch``. A *replay* repeats all
-calls after a restart, and restores the recorded inputs before each turn.
+So ``calling`` wraps each call. It stores the call's inputs as a ``Turn`` if the call has drawn random
+numbers, or if the script has set a numeric attribute since the previous call. Here, that gives turns for
+calls 0, 100, 200 and so on. In the replay, ``calling`` restores each turn before its call.
 """
 
 from __future__ import annotations
@@ -22,9 +24,13 @@ from procguard.adapters.torch.state.data.records import Turn, TurnsRecord
 TURNS_MAX = 256
 RUN_HEAD = 2
 RUN_TAIL = 4
-"""Of consecutive calls that all draw random numbers, only this many first and last ones are kept."""
+"""Of consecutive calls that all draw random numbers, only this many first and last ones are kept.
 
-Numbers = dict[tuple[str, str], Any]
+A wrapper that augments each batch would otherwise store an RNG state per batch. The first calls may also
+shuffle, and the last ones produce the batches that are still to be trained. A replay discards the rest.
+"""
+
+NumericAttributes = dict[tuple[str, str], Any]
 
 
 class Turns:
@@ -35,7 +41,8 @@ class Turns:
         generators: the script's RNGs, from which it may draw besides the owners' and the global ones.
 
     Attributes:
-        has_gaps: whether a turn was dropped. That matters only to an iterator that remembers its draws.
+        has_gaps: whether a turn was dropped. That matters only if old draws affect later batches, as in a
+            shuffle buffer.
     """
 
     def __init__(
@@ -52,9 +59,9 @@ class Turns:
         self._calls = saved["calls"] if saved else 0
         self.has_gaps = saved["has_gaps"] if saved else False
         self._assigned = {(path, key) for turn in self._turns.values() for path, key, _ in turn["numbers"]}
-        """The numbers that the script has set. All others are left to the restarted script."""
-        self._first_numbers = self._numbers()
-        self._last_numbers = self._first_numbers
+        """The attributes that the script has set. All others are left to the restarted script."""
+        self._first_attributes = self._read_attributes()
+        self._last_attributes = self._first_attributes
         self._run_length = 0
 
     def __contains__(self, call: int) -> bool:
@@ -62,46 +69,52 @@ class Turns:
 
     @contextmanager
     def calling(self, call: int) -> Iterator[None]:
-        """Wrap the call with this number. Restore its inputs if it is a repeat, or else record them."""
+        """Wrap the call with this index. Restore its inputs if it is a repeat, or else record them."""
         if call < self._calls:
             self._repeat(call)
             try:
                 yield
             finally:
                 if call + 1 == self._calls:
-                    self._last_numbers = self._numbers()
+                    self._last_attributes = self._read_attributes()
             return
-        numbers = self._numbers()
-        was_assigned = self._find_assignments(numbers)
+        attributes = self._read_attributes()
+        was_assigned = self._record_assignments(attributes)
         before = self._sources()
         try:
             yield
         finally:
             self._calls = call + 1
-            self._last_numbers = self._numbers()
+            self._last_attributes = self._read_attributes()
             has_drawn = not _is_same(before, self._sources())
             self._run_length = self._run_length + 1 if has_drawn else 0
             if has_drawn or was_assigned:
-                self._add(call, numbers, before if has_drawn else None)
+                self._add(call, attributes, before if has_drawn else None)
 
     def save(self) -> TurnsRecord:
-        self._find_assignments(self._numbers())
+        self._record_assignments(self._read_attributes())
         return TurnsRecord(calls=self._calls, turns=dict(self._turns), has_gaps=self.has_gaps)
 
-    def _find_assignments(self, numbers: Numbers) -> bool:
-        """Return whether the script has set a number since the last call, and remember which."""
-        changed = {place for place, value in numbers.items() if value != self._last_numbers.get(place, value)}
-        # A restarted script has already set these for the resumed epoch, so a replay first takes that back.
-        for place in sorted((changed - self._assigned) & self._first_numbers.keys()):
+    def _record_assignments(self, attributes: NumericAttributes) -> bool:
+        """Record the attributes that the script has set since the last call. Return whether there are any."""
+        changed = {
+            place for place, value in attributes.items() if value != self._last_attributes.get(place, value)
+        }
+        # A restarted script has called ``set_epoch(3)`` before the replay, but call 0 ran with epoch 0. So
+        # when an attribute is first set, its initial value is added to the inputs of call 0.
+        for place in sorted((changed - self._assigned) & self._first_attributes.keys()):
             first = self._turns.get(0, Turn(numbers=[], random=None))
-            self._turns[0] = {**first, "numbers": [*first["numbers"], (*place, self._first_numbers[place])]}
+            self._turns[0] = {
+                **first,
+                "numbers": [*first["numbers"], (*place, self._first_attributes[place])],
+            }
         self._assigned |= changed
         return bool(changed)
 
-    def _add(self, call: int, numbers: Numbers, random: rng.Sources | None) -> None:
+    def _add(self, call: int, attributes: NumericAttributes, random: rng.Sources | None) -> None:
         if random is not None:
             rng.compact(random["shared"])
-        assigned = [(*place, value) for place, value in numbers.items() if place in self._assigned]
+        assigned = [(*place, value) for place, value in attributes.items() if place in self._assigned]
         self._turns[call] = Turn(numbers=assigned, random=random)
         if self._run_length > RUN_HEAD + RUN_TAIL:
             self.has_gaps = True
@@ -111,11 +124,11 @@ class Turns:
             del self._turns[min(self._turns.keys() - {0})]
 
     def _drop_random(self, call: int) -> None:
-        """Drop the RNG state of a turn, and the whole turn unless it has new numbers."""
-        numbers = self._turns.pop(call)["numbers"]
+        """Drop the RNG state of a turn, and the whole turn unless it has new attributes."""
+        attributes = self._turns.pop(call)["numbers"]
         previous = max(earlier for earlier in self._turns if earlier < call)
-        if numbers != self._turns[previous]["numbers"]:
-            self._turns[call] = Turn(numbers=numbers, random=None)
+        if attributes != self._turns[previous]["numbers"]:
+            self._turns[call] = Turn(numbers=attributes, random=None)
 
     def _repeat(self, call: int) -> None:
         if (turn := self._turns.get(call)) is None:
@@ -126,7 +139,7 @@ class Turns:
         if turn["random"] is not None:
             rng.restore_sources(turn["random"], self._generators)
 
-    def _numbers(self) -> Numbers:
+    def _read_attributes(self) -> NumericAttributes:
         return {
             (path, key): value
             for path, get in self._owners.items()

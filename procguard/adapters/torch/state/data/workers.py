@@ -1,7 +1,12 @@
-"""Runs in the workers of a ``DataLoader``: restores their RNG state, and sends it along with each batch.
+"""Runs in the workers of a ``DataLoader``: restores their state, and sends it along with each batch.
 
-The tracked iterator in the main process takes the state off again. For a *stream* (an ``IterableDataset``),
-``Worker`` also replaces PyTorch's fetcher, so that a resume can send it to a saved batch with a ``Seek``.
+A worker's state is its RNG state, and the scalars and RNGs of its copy of the dataset. ``collate`` returns
+``(batch, state)``, and the tracked iterator in the main process takes the state off again. After a restart,
+``initialize`` restores it. The entry ``declared`` has the dataset's own ``state_dict()``. That can be large,
+so ``WorkerChanges`` supplies it only if loading samples changes it.
+
+A *stream* is an ``IterableDataset``. If it is *seekable* (read in order, and not a DataPipe), ``Worker`` also
+replaces PyTorch's fetcher, so that a resume can move it to a saved batch with a ``Seek``.
 """
 
 from __future__ import annotations
@@ -30,7 +35,9 @@ class WorkerState:
     worker: int
     state: RandomState
     bookmark: Bookmark | None = None
+    """A stream's ``state_dict()`` with the checksums that verify it, if this batch has completed those."""
     has_unsaved_list: bool = False
+    """Whether loading has changed a list in the dataset that is not saved. The job then warns."""
 
 
 def loader_attributes(dataset: Any, collate: Any, sampling: Any = None) -> Attributes:
@@ -51,8 +58,7 @@ def is_cheap(node: Node, value: Any, has_changed: bool) -> bool:
 class Worker:
     """Wraps a loader's ``worker_init_fn`` and ``collate_fn``.
 
-    ``states`` has each worker's saved state, and ``seeks`` is set if the first pass resumes a stream. A
-    *seekable* loader reads a stream in an order that a resume can repeat.
+    ``states`` has each worker's saved state, and ``seeks`` is set if the first pass resumes a stream.
     """
 
     def __init__(
@@ -74,10 +80,11 @@ class Worker:
         # ``StreamReader`` takes care of a stream's own state.
         self._changes = None if self._is_stream else WorkerChanges(self._attributes)
         if state := self._states.get(worker):
+            # ``declared`` was sent unconverted, so its arrays must stay arrays.
             self._attributes.apply(
-                _converted(state["attributes"]) | {"declared": state["attributes"]["declared"]}
+                _to_tensors(state["attributes"]) | {"declared": state["attributes"]["declared"]}
             )
-            rng.restore_generators(_converted(state["rng"]), 0)
+            rng.restore_generators(_to_tensors(state["rng"]), step=0)
         if self._is_seekable:
             loaders.replace_fetchers(self.collate, self._begin_stream)
 
@@ -88,7 +95,12 @@ class Worker:
 
     def _begin_stream(self, dataset: Any, open_fetcher: loaders.OpenFetcher) -> Worker:
         self._reader = StreamReader(
-            dataset, open_fetcher, self._attributes, self._random, shares_rng=False, is_resuming=self._seeks
+            dataset,
+            open_fetcher,
+            self._attributes,
+            self._rng_and_attributes,
+            shares_rng=False,
+            is_resuming=self._seeks,
         )
         self._seeks = False
         return self
@@ -103,27 +115,36 @@ class Worker:
         return batch, self._state(self._reader.new_bookmark)
 
     def _state(self, bookmark: Bookmark | None = None) -> WorkerState:
-        sent = WorkerState(self._worker, _converted(self._random(), to_arrays=True), bookmark)
+        sent = WorkerState(self._worker, _to_arrays(self._rng_and_attributes()), bookmark)
         if self._changes is not None:
             sent.state["attributes"]["declared"] = self._changes.after_batch()
             sent.has_unsaved_list = self._changes.has_unsaved_list
         return sent
 
-    def _random(self) -> RandomState:
+    def _rng_and_attributes(self) -> RandomState:
         on_host = {key: state for key, state in self._rng.read().items() if key not in rng.DEVICE_KEYS}
         return RandomState(
             rng=rng.compact(on_host), attributes=self._attributes.capture(is_cheap, declared=False)
         )
 
 
-def _converted(value: Any, *, to_arrays: bool = False) -> Any:
-    """Convert the states of PyTorch's generators, since a worker sends each tensor in a shared file."""
-    if isinstance(value, torch.Tensor) and to_arrays:
+def _to_arrays(value: Any) -> Any:
+    """Turn the states of PyTorch's generators into arrays, since a worker sends each tensor in a file."""
+    if isinstance(value, torch.Tensor):
         return value.numpy()
-    if isinstance(value, np.ndarray) and value.dtype == np.uint8 and not to_arrays:
+    if isinstance(value, dict):
+        return {key: _to_arrays(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return type(value)(_to_arrays(item) for item in value)
+    return value
+
+
+def _to_tensors(value: Any) -> Any:
+    """Undo ``_to_arrays``. The state of a PyTorch generator is recognized by its dtype."""
+    if isinstance(value, np.ndarray) and value.dtype == np.uint8:
         return torch.from_numpy(value.copy())
     if isinstance(value, dict):
-        return {key: _converted(item, to_arrays=to_arrays) for key, item in value.items()}
+        return {key: _to_tensors(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return type(value)(_converted(item, to_arrays=to_arrays) for item in value)
+        return type(value)(_to_tensors(item) for item in value)
     return value
