@@ -13,6 +13,7 @@
 | The plain variables and waiting gradients of a hand-written loop | ``script`` |
 | All other objects of the script | ``attributes``, with ``graph``, ``objects`` and ``signatures`` |
 
+``attribute_loading`` has the steps with which ``attributes`` restores an object.
 ``values`` is the value encoder, and ``object_values`` extends it for ``attributes``. ``migration`` reads the
 records of release 13b36b59. Nothing here depends on code that exists only for replicas.
 """

@@ -1,34 +1,35 @@
 """The state of the script's objects: what they declare, and the attributes that training has changed.
 
-An object's ``state_dict()`` is always saved. Discovery is the fallback for everything else. Unchanged
-attributes are left to the restarted script, so that its edits and its own paths and handles stay in force.
+Suppose that a model runs ``self.temperature *= 0.99`` in each step, and no state dict has that value.
 
-*Discovery* works as follows. When training begins, ``ObjectGraph`` names each reachable object by a *path*,
-and each of its *members* (attributes, slots and submodules) gets a *signature* of its value. Each snapshot
-compares the signatures again, and encodes the members that have ever differed. A resume assigns them to the
-objects at the same paths. If two members hold one container or tensor, the first is its *home*, and the other
-is saved as an *alias* of it.
+1. When training begins, ``ObjectGraph`` names each reachable object by a *path*, here ``model``. Each of its
+   *members* (attributes, slots and submodules) gets a *signature*, which can be compared later.
+2. For each snapshot, ``JobState`` calls ``save``. That stores the members whose signature has ever differed,
+   here ``{"model": {"temperature": 0.9}}``, and the ``state_dict()`` of each object that has one.
+3. After a restart, ``load`` assigns them to the objects at the same paths. Unchanged members are left to the
+   restarted script, so that its edits, file paths and handles stay in force.
 
-Keys that begin with ``objects.TENSOR`` are a module's parameters and buffers. A node with ``is_data`` belongs
-to a dataset, whose large members are samples or caches, and are not saved.
+Each ``DataLoader`` has an ``Attributes`` too, for its dataset and sampler. A resume repeats their epoch, so
+it needs earlier values: ``capture`` copies them when the epoch begins, ``changed_part`` trims that copy for a
+snapshot, and ``apply`` returns to it. A dataset's objects have ``is_data``. Their large members are samples
+or caches and are not saved, but a replaced transform (augmentation) is.
+
+Keys that begin with ``objects.TENSOR`` are a module's parameters and buffers.
 """
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
 from types import FunctionType
 from typing import Any, NamedTuple, TypedDict
 
 import torch
 
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.state import objects, rng, transforms
+from procguard.adapters.torch.state import attribute_loading, objects, rng, transforms
 from procguard.adapters.torch.state.graph import ITEMS_MAX, Node, ObjectGraph, is_defined_by_script, join
 from procguard.adapters.torch.state.object_values import (
-    DECODING_ERRORS,
     REMOVED,
     ObjectDecoder,
     ObjectEncoder,
@@ -45,8 +46,7 @@ from procguard.adapters.torch.state.signatures import (
 )
 from procguard.adapters.torch.state.values import SCALARS, TYPE_KEY, tag_of
 
-ROOTS = ""
-"""The path of the owner of the roots."""
+ROOTS = attribute_loading.ROOTS
 _MISSING = object()
 _TOO_LARGE = "too large or unusual"
 
@@ -142,7 +142,7 @@ class Attributes:
     ) -> None:
         self._roots = roots
         self._rebuilds_caches = rebuilds_caches
-        self._bare_datasets = {id(root) for root in map(roots().get, data) if _holds_samples(root)}
+        self._sample_containers = {id(root) for root in map(roots().get, data) if _holds_samples(root)}
         """A tensor or list that serves as a dataset is data wherever it appears, such as in a sampler."""
         self.failure = ""
         self._working = set[str | None]()
@@ -157,22 +157,25 @@ class Attributes:
         self._homes: dict[int, Place] = {}
         """The first owner and key of each container and tensor when training began, by its ID."""
         for watch, owner, members in self._members():
-            watch.declares = not self.graph.is_saved_by_caller(owner) and bool(objects.declaration_of(owner))
-            for key, value in members.items():
-                if owner is not None and _is_mutable(value) and not key.startswith(objects.TENSOR):
-                    self._homes.setdefault(id(value), Place(watch.node.path, key))
-                watch.initial[key] = self._signature(watch.node, key, value)
-                watch.identities[key] = id(value)
-                if watch.node.is_data and transforms.holds_transform(value):
-                    watch.transforms.add(key)
-                if type(value) in SCALARS:
-                    watch.scalars[key] = value
-                elif _is_too_large(watch.initial[key]) and is_defined_by_script(owner, key):
-                    self._unexamined.append(f"{join(watch.node.path, key)} ({_TOO_LARGE})")
+            self._record_initial_values(watch, owner, members)
         for owner, key in always:
             path = self.graph.path_of(owner)
             if path in self._watches and hasattr(owner, key.removeprefix(objects.TENSOR)):
                 self._watches[path].changed.add(key)
+
+    def _record_initial_values(self, watch: _Watch, owner: Any, members: dict[str, Any]) -> None:
+        watch.declares = not self.graph.is_saved_by_caller(owner) and bool(objects.declaration_of(owner))
+        for key, value in members.items():
+            if owner is not None and _is_mutable(value) and not key.startswith(objects.TENSOR):
+                self._homes.setdefault(id(value), Place(watch.node.path, key))
+            watch.initial[key] = self._signature(watch.node, key, value)
+            watch.identities[key] = id(value)
+            if watch.node.is_data and transforms.holds_transform(value):
+                watch.transforms.add(key)
+            if type(value) in SCALARS:
+                watch.scalars[key] = value
+            elif _is_too_large(watch.initial[key]) and is_defined_by_script(owner, key):
+                self._unexamined.append(f"{join(watch.node.path, key)} ({_TOO_LARGE})")
 
     # --- saving -------------------------------------------------------------------------------------
 
@@ -196,19 +199,6 @@ class Attributes:
             lambda node, *_: not node.is_data, self._watches.values(), copies=False, declared=True
         )
 
-    def capture(self, selector: Selector, *, declared: bool) -> AttributesRecord:
-        """Return a copy of some members, changed or not. ``changed_part`` prepares it for a snapshot."""
-        return self._record(selector, self._watches.values(), copies=True, declared=declared)
-
-    def changed_part(self, record: AttributesRecord) -> AttributesRecord:
-        """Drop the members of an earlier ``capture`` that a restarted script will have anyway."""
-        members = {}
-        for path, saved in record["members"].items():
-            watch = self._watches.get(path, _Watch(Node(path, object, is_data=True, with_tensors=False)))
-            if kept := {key: value for key, value in saved.items() if _differs(watch, key, value)}:
-                members[path] = kept
-        return AttributesRecord(members=members, replaced=record["replaced"], declared=record["declared"])
-
     def find_changes(self) -> None:
         """Mark the members whose signature differs from the one at the start of training."""
         # For speed, skip the *settled* modules, in which a faster bulk check has found no change.
@@ -221,7 +211,8 @@ class Attributes:
             for key, value in members.items():
                 if value is scalars.get(key, _MISSING) or key in changed or watch.node.ignores(value):
                     continue
-                # After ``weight.data = copy.data``, the copy is as it was, but the next update changes it.
+                # After ``model.weight.data = teacher.weight.data``, the teacher's values are unchanged. It
+                # still counts as changed, because a resume must make the two share their memory again.
                 is_tied = key.startswith(objects.TENSOR) and is_dense(value) and encoder.weight_sharing(value)
                 if is_tied or watch.initial.get(key, _MISSING) != self._signature(watch.node, key, value):
                     changed.add(key)
@@ -244,10 +235,10 @@ class Attributes:
         try:
             if key.startswith(objects.TENSOR):
                 return tensor_signature(value)
-            return signature(value, self.graph, is_data=node.is_data or id(value) in self._bare_datasets)
+            return signature(value, self.graph, is_data=node.is_data or id(value) in self._sample_containers)
         except TooLarge:
             is_short_list = (
-                id(value) in self._bare_datasets and type(value) is list and len(value) <= ITEMS_MAX
+                id(value) in self._sample_containers and type(value) is list and len(value) <= ITEMS_MAX
             )
             # The IDs reveal a list of samples that the script has reordered in place.
             rows = list(map(id, value)) if is_short_list else None
@@ -264,26 +255,29 @@ class Attributes:
         new_homes: dict[int, Place] = {}
         for watch, owner, members in self._members(watches):
             path = watch.node.path
-            saved: dict[str, Any] = dict.fromkeys(sorted(watch.changed - members.keys()), REMOVED)
+            encoded: dict[str, Any] = dict.fromkeys(sorted(watch.changed - members.keys()), REMOVED)
             for key, value in members.items():
                 if not selector(watch.node, value, key in watch.changed) or watch.node.ignores(value):
                     continue
-                is_unchanged_dataset = id(value) in self._bare_datasets and key not in watch.changed
+                is_unchanged_dataset = id(value) in self._sample_containers and key not in watch.changed
                 if is_unchanged_dataset and _is_too_large(watch.initial.get(key)):
                     continue
                 alias = None
                 if not watch.is_original(key, value):
                     record["replaced"].setdefault(path, []).append(key)
                     alias = self._alias_of(value, Place(path, key), new_homes) if path != ROOTS else None
-                saved[key] = alias or self._encode(encoder, watch, key, value)
-            if saved:
-                record["members"][path] = saved
+                encoded[key] = alias or self._encode(encoder, watch, key, value)
+            if encoded:
+                record["members"][path] = encoded
             if declared and watch.declares and (state := self._declared_state(encoder, owner)) is not None:
                 record["declared"][path] = state
         return record
 
     def _alias_of(self, value: Any, place: Place, new_homes: dict[int, Place]) -> dict[str, Any] | None:
-        """Refer to the attribute that holds ``value`` too, or of which it is a view, if there is one."""
+        """Return a reference to the member that holds ``value`` too, or of which it is a view, if any.
+
+        After ``self.best = self.current``, the value is saved only at its *home*, ``current``.
+        """
         if not _is_mutable(value):
             return None
         base = internals.base_of(value) if type(value) is torch.Tensor and not value.requires_grad else None
@@ -301,18 +295,17 @@ class Attributes:
 
     def _first_home(self, value: Any) -> Place | None:
         home = self._homes.get(id(value))
-        return home if home and _member(self.graph.object_at(home.path), home.key, None) is value else None
+        if home is None:
+            return None
+        current = attribute_loading.get_member(self.graph.object_at(home.path), home.key, None)
+        return home if current is value else None
 
     def _encode(self, encoder: ObjectEncoder, watch: _Watch, key: str, value: Any) -> Any:
         """Encode a member. ``omitted`` returns a marker for a value that a resume cannot restore."""
         if type(value) in SCALARS:
             return value
-        if watch.node.is_data and not rng.is_generator(value):
-            is_new_object = not objects.is_value(value) and self.graph.path_of(value) is None
-            if is_new_object and not (type(value) is FunctionType or transforms.can_save(value, self.graph)):
-                return omitted(value)  # such as a file that the dataset opens on first use
-            if _is_too_large(self._signature(watch.node, key, value)):
-                return omitted(value)  # a cache
+        if watch.node.is_data and self._is_left_to_dataset(watch.node, key, value):
+            return omitted(value)
         encoder.is_in_dataset = watch.node.is_data
         try:
             return encoder.encode(value)
@@ -320,6 +313,129 @@ class Attributes:
             return omitted(value)
         finally:
             encoder.is_in_dataset = False
+
+    def _declared_state(self, encoder: ObjectEncoder, owner: Any) -> Any:
+        declaration = None if owner is None else objects.declaration_of(owner)
+        if declaration is None:
+            return None
+        try:
+            with rng.preserved():
+                state = declaration.save()
+            encoded = None if type(state) is dict and not state else encoder.encode(state)
+        except Exception as error:  # noqa: BLE001  # the script itself may never call it
+            if (path := self.graph.path_of(owner)) in self._working:
+                self.failure = f"{path}.state_dict() raised {error!r:.200}"
+            return omitted(error)
+        self._working.add(self.graph.path_of(owner))
+        return encoded
+
+    # --- loading ------------------------------------------------------------------------------------
+
+    def load(self, record: AttributesRecord) -> list[str]:
+        """Resume from a result of ``save``.
+
+        Unlike ``apply``, this also resets the scalars that only the restarted script has changed since
+        training began, as in a hook that it runs again.
+        """
+        for watch, owner, members in self._members():
+            unsaved = watch.scalars.keys() - record["members"].get(watch.node.path, {}).keys()
+            if owner is None:
+                continue
+            for key in unsaved & members.keys():
+                if members[key] is not watch.scalars[key] and type(members[key]) is type(watch.scalars[key]):
+                    objects.assign(owner, key, watch.scalars[key])
+        return self.apply(record)
+
+    def apply(self, record: AttributesRecord, *, iterated: bool = False, marks: bool = True) -> list[str]:
+        """Assign the record's members, and load its state dicts. Returns the paths that cannot be restored.
+
+        Args:
+            iterated: whether the *iterated* objects (samplers and ``IterableDataset``) load their state dicts
+                too. A resume advances them by repeating the epoch, so a position that is loaded before that
+                would count twice.
+            marks: whether the members count as changed from now on. Pass False to roll back to a ``capture``,
+                whose unchanged members would otherwise enter every later snapshot.
+        """
+        # Copied before they are overwritten, in case an object turns out to be a timer.
+        readings = {
+            path: attribute_loading.clock_readings(self._owner_at(path), record["members"][path])
+            for path, state_dict in record["declared"].items()
+            if path in record["members"] and attribute_loading.has_only_scalars(state_dict)
+        }
+        decoder = ObjectDecoder(self.graph, rebuilds_caches=self._rebuilds_caches)
+        attribute_loading.load_members(
+            decoder, self.graph, self._owner_at, record["members"], record["replaced"]
+        )
+        for path, state_dict in record["declared"].items():
+            owner = self._owner_at(path)
+            if objects.is_iterated(owner) and not (iterated and self._state_dict_differs(owner, state_dict)):
+                continue
+            attribute_loading.load_declared(decoder, path, owner, state_dict)
+            # A timer that has got the old process's start time reports another state than it has loaded.
+            if readings.get(path) and self._state_dict_differs(owner, state_dict):
+                attribute_loading.put_back_clock_readings(owner, readings[path])
+                attribute_loading.load_declared(decoder, path, owner, state_dict)
+        if marks:
+            for path, members in record["members"].items():
+                if path in self._watches:
+                    self._watches[path].changed.update(members)
+        return sorted(set(decoder.lost))
+
+    def has_other_declared_state(self, record: AttributesRecord) -> bool:
+        return any(
+            self._state_dict_differs(self._owner_at(path), saved)
+            for path, saved in record["declared"].items()
+        )
+
+    def has_other_iterated_state(self, record: AttributesRecord) -> bool:
+        """Return whether a stream or sampler declares another state than it has in ``record``."""
+        owners = ((self._owner_at(path), saved) for path, saved in record["declared"].items())
+        return any(
+            objects.is_iterated(owner) and self._state_dict_differs(owner, saved) for owner, saved in owners
+        )
+
+    def unexamined(self, record: AttributesRecord) -> list[str]:
+        """Return the attributes whose changes cannot be seen, unless their owner declares its state."""
+        declaring = tuple(f"{path}." for path in record["declared"])
+        return [path for path in self._unexamined if not path.startswith(declaring)]
+
+    def _state_dict_differs(self, owner: Any, saved: Any) -> bool:
+        return bool(_content(self._declared_state(ObjectEncoder(self.graph), owner)) != _content(saved))
+
+    def _owner_at(self, path: str) -> Any:
+        """Return the live object at a path, or None.
+
+        A record of release 13b36b59 can also name containers, and objects that training has created.
+        """
+        if (found := self.graph.object_at(path)) is not None:
+            return found
+        return attribute_loading.follow(dict(self._roots()), path)
+
+    # --- datasets and samplers ------------------------------------------------------------------------
+
+    def capture(self, selector: Selector, *, declared: bool) -> AttributesRecord:
+        """Return a copy of some members, changed or not. ``changed_part`` prepares it for a snapshot."""
+        return self._record(selector, self._watches.values(), copies=True, declared=declared)
+
+    def changed_part(self, record: AttributesRecord) -> AttributesRecord:
+        """Drop the members of an earlier ``capture`` that a restarted script will have anyway."""
+        members = {}
+        for path, saved in record["members"].items():
+            watch = self._watches.get(path, _Watch(Node(path, object, is_data=True, with_tensors=False)))
+            if kept := {
+                key: value for key, value in saved.items() if _may_differ_after_restart(watch, key, value)
+            }:
+                members[path] = kept
+        return AttributesRecord(members=members, replaced=record["replaced"], declared=record["declared"])
+
+    def _is_left_to_dataset(self, node: Node, key: str, value: Any) -> bool:
+        """Return whether a dataset's member looks like a cache, or a file that it opens on first use."""
+        if rng.is_generator(value):
+            return False
+        is_new_object = not objects.is_value(value) and self.graph.path_of(value) is None
+        if is_new_object and not (type(value) is FunctionType or transforms.can_save(value, self.graph)):
+            return True
+        return _is_too_large(self._signature(node, key, value))
 
     def unsaved_data(self, record: AttributesRecord) -> list[str]:
         """Return the paths of the changed transforms and lists of samples that ``record`` lacks.
@@ -332,7 +448,7 @@ class Attributes:
             if not watch.node.is_data or watch.declares:
                 continue
             for key, saved in members.items():
-                value = _member(watch.node.get(), key, None)
+                value = attribute_loading.get_member(watch.node.get(), key, None)
                 is_transform = key in watch.transforms or type(value) is FunctionType
                 was_large = _is_too_large(watch.initial.get(key))
                 are_samples = was_large and type(value) is list and watch.is_original(key, value)
@@ -340,220 +456,8 @@ class Attributes:
                     paths.append(join(path, key))
         return paths
 
-    def _declared_state(self, encoder: ObjectEncoder, owner: Any) -> Any:
-        declaration = None if owner is None else objects.declaration_of(owner)
-        if declaration is None:
-            return None
-        try:
-            with rng.preserved():
-                state = declaration.save()
-            saved = None if type(state) is dict and not state else encoder.encode(state)
-        except Exception as error:  # noqa: BLE001  # the script itself may never call it
-            if (path := self.graph.path_of(owner)) in self._working:
-                self.failure = f"{path}.state_dict() raised {error!r:.200}"
-            return omitted(error)
-        self._working.add(self.graph.path_of(owner))
-        return saved
 
-    # --- loading ------------------------------------------------------------------------------------
-
-    def load(self, record: AttributesRecord) -> list[str]:
-        """Like ``apply``, but also undo changes to the scalars that were unchanged in ``record``."""
-        for watch, owner, members in self._members():
-            unsaved = watch.scalars.keys() - record["members"].get(watch.node.path, {}).keys()
-            if owner is None:
-                continue
-            for key in unsaved & members.keys():
-                if members[key] is not watch.scalars[key] and type(members[key]) is type(watch.scalars[key]):
-                    objects.assign(owner, key, watch.scalars[key])
-        return self.apply(record)
-
-    def apply(self, record: AttributesRecord, *, iterated: bool = False, marks: bool = True) -> list[str]:
-        """Set what ``record`` holds. Returns the paths that cannot be restored.
-
-        Args:
-            iterated: whether streams and samplers load their declared state too, if it differs. It may be a
-                position, at which a replay of their iteration would then begin.
-            marks: whether the members count as changed from now on.
-        """
-        # The restarted script's values, which ``_take_back_inputs`` needs after they are overwritten.
-        own_numbers = {
-            path: _numbers_of(self._owner_at(path), record["members"][path])
-            for path, saved in record["declared"].items()
-            if path in record["members"] and _is_plain(saved)
-        }
-        decoder = self._load_members(record)
-        for path, saved in record["declared"].items():
-            owner = self._owner_at(path)
-            # ``is_iterated`` is true for streams (``IterableDataset``) and samplers.
-            if not objects.is_iterated(owner) or (iterated and self._declares_other(owner, saved)):
-                _load_declared(decoder, path, owner, saved)
-                # An object can report another state than it has just loaded. A timer does so if discovery has
-                # restored the start time of the old process.
-                if own_numbers.get(path) and self._declares_other(owner, saved):
-                    self._take_back_inputs(owner, own_numbers[path])
-                    _load_declared(decoder, path, owner, saved)
-        if marks:
-            for path, members in record["members"].items():
-                if path in self._watches:
-                    self._watches[path].changed.update(members)
-        return sorted(set(decoder.lost))
-
-    def _take_back_inputs(self, owner: Any, own_numbers: dict[str, Any]) -> None:
-        """Leave to an object the members from which it computes its state, such as a timer's start time.
-
-        Call this if the object does not declare the state that it has just loaded, because of those members.
-        """
-        declaration = objects.declaration_of(owner)
-        if declaration is None or _raises(declaration.save):
-            return
-        for key, restored in objects.members_of(owner).items():
-            if key in own_numbers:
-                # If ``state_dict()`` computes with this member, an unusable value makes it raise.
-                objects.assign(owner, key, _MISSING)
-                is_input = _raises(declaration.save)
-                objects.assign(owner, key, own_numbers[key] if is_input else restored)
-
-    def has_other_declared_state(self, record: AttributesRecord) -> bool:
-        return any(
-            self._declares_other(self._owner_at(path), saved) for path, saved in record["declared"].items()
-        )
-
-    def has_other_iterated_state(self, record: AttributesRecord) -> bool:
-        """Return whether a stream or sampler declares another state than it has in ``record``."""
-        owners = ((self._owner_at(path), saved) for path, saved in record["declared"].items())
-        return any(
-            objects.is_iterated(owner) and self._declares_other(owner, saved) for owner, saved in owners
-        )
-
-    def unexamined(self, record: AttributesRecord) -> list[str]:
-        """Return the attributes whose changes cannot be seen, unless their owner declares its state."""
-        declaring = tuple(f"{path}." for path in record["declared"])
-        return [path for path in self._unexamined if not path.startswith(declaring)]
-
-    def _declares_other(self, owner: Any, saved: Any) -> bool:
-        return bool(_content(self._declared_state(ObjectEncoder(self.graph), owner)) != _content(saved))
-
-    def _load_members(self, record: AttributesRecord) -> ObjectDecoder:
-        decoder = ObjectDecoder(self.graph, rebuilds_caches=self._rebuilds_caches)
-        aliases = []
-        for path, members in record["members"].items():
-            owner = self._owner_at(path)
-            reported = len(decoder.lost)
-            aliases += [(path, key, member) for key, member in members.items() if tag_of(member) == "alias"]
-            saved = {key: member for key, member in members.items() if tag_of(member) != "alias"}
-            if path == ROOTS or isinstance(owner, objects.CONTAINERS):
-                _load_items(decoder, path, owner, saved)
-            elif owner is None:
-                decoder.lost.append(path)
-            else:
-                decoder.load_members(path, owner, saved, set(record["replaced"].get(path, ())))
-            if path in self._watches and self._watches[path].node.is_library_data:
-                del decoder.lost[reported:]  # these are caches and open files
-        # Aliases come last, because loading may replace the object at their home.
-        for path, key, alias in aliases:
-            try:
-                value = _member(self._owner_at(alias["owner"]), alias["key"])
-                value = value.as_strided(*alias["view"]) if "view" in alias else value
-                owner = self._owner_at(path)
-                if _member(owner, key, None) is not value:
-                    objects.assign(owner, key, value)
-            except DECODING_ERRORS:
-                decoder.lost.append(join(path, key))
-        return decoder
-
-    def _owner_at(self, path: str) -> Any:
-        """Return the live object at a path, or None.
-
-        A record of release 13b36b59 can also name containers, and objects that training has created.
-        """
-        if (found := self.graph.object_at(path)) is not None:
-            return found
-        return _follow(dict(self._roots()), path)
-
-
-def _follow(value: Any, path: str) -> Any:
-    if not path:
-        return value
-    for key, item in _items_of(value).items():
-        is_on_path = path == str(key) or path.startswith(f"{key}.")
-        if is_on_path and (found := _follow(item, path[len(str(key)) + 1 :])) is not None:
-            return found
-    return None
-
-
-def _items_of(value: Any) -> dict[Any, Any]:
-    if isinstance(value, objects.CONTAINERS):
-        return dict(value) if isinstance(value, dict) else dict(enumerate(value))
-    return objects.members_of(value)
-
-
-def _member(owner: Any, key: str, *default: Any) -> Any:
-    return (objects.members_of(owner, with_tensors=True) | _items_of(owner)).pop(key, *default)
-
-
-def _load_declared(decoder: ObjectDecoder, path: str, owner: Any, saved: Any) -> None:
-    declaration = objects.declaration_of(owner)
-    if declaration is None or tag_of(saved) == "omitted":
-        decoder.lost.append(f"{path}.state_dict()")
-        return
-    before = objects.members_of(owner)
-    decoder.load_declared(path, declaration, saved)
-    for key, value in objects.members_of(owner).items():
-        if value is not before.get(key):  # the object has restored it, whatever discovery could not
-            prefix = f"{join(path, key)}."
-            decoder.lost = [lost_path for lost_path in decoder.lost if not f"{lost_path}.".startswith(prefix)]
-
-
-def _numbers_of(owner: Any, keys: Collection[str]) -> dict[str, Any]:
-    """Return copies of the members that could hold readings of a clock."""
-    found = {}
-    for key, value in objects.members_of(owner).items():
-        items = _items_of(value).values() if type(value) in (dict, list) else [value]
-        if key in keys and all(item is None or type(item) in (int, float, datetime) for item in items):
-            found[key] = copy.copy(value)
-    return found
-
-
-def _is_plain(saved: Any) -> bool:
-    """Return whether a saved state has only scalars.
-
-    Reading a state with tensors may be slow, or a collective that not all ranks would reach.
-    """
-    return all(type(leaf) in SCALARS for leaf in internals.tree_leaves(saved))
-
-
-def _raises(save: Callable[[], Any]) -> bool:
-    try:
-        with rng.preserved():
-            save()
-    except Exception:  # noqa: BLE001  # any error shows that it has computed with an unusable value
-        return True
-    return False
-
-
-def _load_items(decoder: ObjectDecoder, path: str, container: Any, saved: dict[str, Any]) -> None:
-    """Restore the items of a container, or the roots.
-
-    The roots are computed, so only their contents can be restored.
-    """
-    live = _items_of(container)
-    keys = {str(key): key for key in live}
-    for name, encoded in saved.items():
-        key = keys.get(name, name)
-        try:
-            if tag_of(encoded) == "removed" and key not in live:
-                continue
-            value = decoder.attribute(join(path, name), encoded, live.get(key), in_place=True)
-            if value is not live.get(key):
-                if path == ROOTS:
-                    raise LookupError(name)
-                container[key] = value
-        except DECODING_ERRORS as error:
-            decoder.report(error, join(path, name))
-
-
-def _differs(watch: _Watch, key: str, saved: Any) -> bool:
+def _may_differ_after_restart(watch: _Watch, key: str, saved: Any) -> bool:
     """Return whether a captured member may differ from its value in a restarted script.
 
     A number counts even if this process has seen no change, because a loader's worker may have made it.

@@ -30,6 +30,7 @@ def digests(tensors: Sequence[torch.Tensor]) -> list[bytes]:
     """Return a digest of the dtype, shape and local data of each dense tensor, whatever its device.
 
     The data is reduced to the weighted row sums of ``procguard.arrays.sums``, which no pattern can cancel.
+    A *row* is ``ROW_BYTES`` consecutive bytes, whatever the shape.
     """
     data = [local(tensor).detach() for tensor in tensors]
     on_device = [tensor for tensor in data if not tensor.is_cpu]
@@ -131,7 +132,11 @@ def _host_sums(tensor: torch.Tensor) -> bytes:
 
 
 def _device_sums(tensors: Sequence[torch.Tensor]) -> list[bytes]:
-    """Return what ``_host_sums`` would. That skips the plain sums, which would take half as long again."""
+    """Return what ``_host_sums`` would.
+
+    ``device_sums`` gives the weighted row sums, then plain sums, then the remaining bytes. The plain sums are
+    cut out, because computing them would make ``_host_sums`` take half as long again.
+    """
     found = []
     for tensor, sums in zip(tensors, device_sums(tensors, ROW_BYTES, WEIGHTS), strict=True):
         rows, rest = divmod(tensor.nbytes, ROW_BYTES)

@@ -160,6 +160,8 @@ class ObjectGraph:
         self._pending.append(node)
         if not is_module:
             return
+        # Unlike other tensors, parameters get a path, so that an attribute can be saved as a reference to
+        # one.
         for name, parameter in value.named_parameters(recurse=False):
             if self.path_of(parameter) is None:
                 own_path = self._name(join(path, name), parameter)

@@ -1,8 +1,15 @@
-"""``JobState``: the answer to "what is this job's state?", for every front end without replicas.
+"""``JobState``: everything that one rank saves, under ``Checkpointer`` and ``--auto-prepare`` alike.
 
-A ``Session`` calls ``save`` for each snapshot. In a resume, it calls ``read``, ``load`` and, once the loop is
-back at its position, ``finish_loading``. *Declared* objects are those that the script passes by name.
-*Discovery* finds the other attributes that training has changed.
+With ``Checkpointer(..., state={"scheduler": scheduler})``, a snapshot has this layout::
+
+    "model", "optimizer", "rng"             read by ``Snapshotter``, the first two through ``JobState.model``
+    "state": {"scheduler": ...}             the *declared* objects, which the script passes by name
+    "parts": {"version": 2, "ddp": ...,     one record for each ``Part``
+              "attributes": ..., ...}       what *discovery* finds: other attributes that training changed
+
+A ``Session`` calls ``save`` for the last two entries. In a resume, it calls ``read`` and ``load``. The loop
+then *replays* its loaders up to the saved batch, which may change the script's objects again, and
+``finish_loading`` corrects that.
 """
 
 from __future__ import annotations
@@ -81,7 +88,8 @@ class ScriptObjects:
     always: Sequence[tuple[Any, str]] = ()
     """Pairs of an object and the name of an attribute that is saved even if it has not changed."""
     rebuilds_caches: bool = False
-    """Whether the script may count on a restart to rebuild its caches. A resume then lists what it sets."""
+    """Whether the script may count on a restart to rebuild its caches. A resume then lists what it sets,
+    and leaves an object's scalars alone if another of its attributes cannot be restored."""
     is_restored: bool = True
     """If False, a resume leaves the attributes and the ``requires_grad`` flags to the script."""
     after_load: Callable[[], None] = lambda: None
@@ -92,12 +100,14 @@ class JobState:
     """One rank's state: the model, its optimizers, the RNG state, and a ``Part`` for everything else.
 
     Args:
+        objects: where discovery searches.
         declared: objects with ``state_dict`` and ``load_state_dict``, which are stored under their names.
         parts: the front end's own state, such as its loop's position. They are loaded last.
 
     Attributes:
         model: the weights and optimizer state whose layout ProcGuard knows. ``Snapshotter`` reads these and
             the RNG state itself, because replicas share that code.
+        objects: the ``declared`` objects by name.
         engine: the state of DeepSpeed or FSDP1, if the model uses one of them.
     """
 
@@ -113,12 +123,13 @@ class JobState:
         self.optimizers = optimizers
         self.engine = engine_state(model, optimizers)
         self.objects = dict(declared or {})
-        self._declared = {name: self._declare(name, model) for name in self.objects}
+        self._declarations = {name: self._declare(name, model) for name in self.objects}
+        """The functions that save and load each entry of the snapshot's ``state``."""
         self._module = module = nn.Module() if model is None else model
         named = optimizers
         others = OtherOptimizers(module, {})
         if self.engine is not None:
-            self._declared[ENGINE_KEY] = declared_by(self.engine)
+            self._declarations[ENGINE_KEY] = declared_by(self.engine)
         elif model is not None:
             # ``named`` optimizers are saved by the model's parameter names. The ``others`` cannot be, because
             # they are sharded or custom, share a parameter, or train one outside the model. Each rank saves
@@ -144,7 +155,7 @@ class JobState:
         self.model.copied_on_load = {
             ("parts", name) for name, part in self._parts.items() if getattr(part, "copies_tensors", False)
         }
-        self._script = objects
+        self._discovery = objects
         self._loaded: AttributesRecord | None = None
         """The record that ``load`` has applied, which ``finish_loading`` may have to apply again."""
         self._lost: list[str] = []
@@ -169,7 +180,7 @@ class JobState:
             [value for value in given if isinstance(value, Optimizer) and value not in named],
         )
 
-    def _discover(self, objects: ScriptObjects) -> Attributes:
+    def _discover(self, discovery: ScriptObjects) -> Attributes:
         """Watch the script's objects, and whatever the saved modules and optimizers omit from their state."""
         modules = {name: value for name, value in self.objects.items() if isinstance(value, nn.Module)}
         optimizers = self._watched_optimizers()
@@ -180,12 +191,12 @@ class JobState:
         # Discovery skips only the state dict of a ``saved`` object, but all of an ``excluded`` one. A root is
         # never excluded, so the watched optimizers, which are in both lists, count as ``saved``.
         return Attributes(
-            lambda: {**objects.roots(), **roots, **self._ddp.hook_states()},
+            lambda: {**discovery.roots(), **roots, **self._ddp.hook_states()},
             saved=[*saved, *optimizers.values()],
-            excluded=[*self.optimizers, *self.objects.values(), *objects.excluded],
-            data=objects.data,
-            always=objects.always,
-            rebuilds_caches=objects.rebuilds_caches,
+            excluded=[*self.optimizers, *self.objects.values(), *discovery.excluded],
+            data=discovery.data,
+            always=discovery.always,
+            rebuilds_caches=discovery.rebuilds_caches,
         )
 
     def _watched_optimizers(self) -> dict[str, Any]:
@@ -209,7 +220,7 @@ class JobState:
     def save(self) -> dict[str, Any]:
         """Return the entries of a snapshot besides those of ``model`` and the RNG state."""
         with rng.preserved():
-            declared = {name: declared.save() for name, declared in self._declared.items()}
+            declared = {name: declaration.save() for name, declaration in self._declarations.items()}
             records = {name: part.save() for name, part in {"ddp": self._ddp, **self._parts}.items()}
         if self._attributes.failure:  # an older snapshot resumes exactly, and this one would not
             raise CheckpointError(self._attributes.failure)
@@ -246,8 +257,8 @@ class JobState:
             }
         self._check_declared(names)
         declared = {
-            name: read(("state", name), declared.save())
-            for name, declared in self._declared.items()
+            name: read(("state", name), declaration.save())
+            for name, declaration in self._declarations.items()
             if name in names
         }
         checked = {
@@ -258,7 +269,10 @@ class JobState:
         return {"state": declared, "parts": checked}
 
     def rehearse(self, saved: dict[str, Any], read: Read) -> list[str]:
-        """Decode and validate a snapshot as a resume would, without loading it. Returns what it lacks."""
+        """Decode and validate a snapshot as a resume would, without loading it. Returns what it lacks.
+
+        A running job checks its own snapshot with this. It is unrelated to ``procguard-run --rehearse``.
+        """
         read(("model",), self.model.parameters | self.model.buffers())
         read(("optimizer",), None)  # a restarted optimizer has no state yet
         for name, part in self._parts.items():
@@ -276,7 +290,7 @@ class JobState:
         return lacking
 
     def _check_declared(self, saved: set[str]) -> None:
-        for name in sorted(saved ^ self._declared.keys()):
+        for name in sorted(saved ^ self._declarations.keys()):
             if name == ENGINE_KEY:
                 raise UsageError(
                     f"only {'the checkpoint' if name in saved else 'this job'} uses DeepSpeed or FSDP1"
@@ -285,8 +299,12 @@ class JobState:
             _log.warning("The state %r of the checkpoint %s", name, effect)
 
     def load(self, state: dict[str, Any], saved: dict[str, Any], step: int) -> None:
-        """Apply the results of ``ModelState.read`` and ``read``. ``finish_loading`` completes this."""
-        records = state["parts"] if self._script.is_restored else _declared_part(state["parts"])
+        """Load a snapshot. ``finish_loading`` completes this.
+
+        ``state`` has its values, and ``saved`` is the same layout with placeholders that describe the
+        tensors.
+        """
+        records = state["parts"] if self._discovery.is_restored else _without_discovered(state["parts"])
         # This comes first, because it runs a backward pass whose hooks may change other state.
         if "ddp" in records:
             self._ddp.load(records["ddp"])
@@ -294,13 +312,13 @@ class JobState:
         rename_fabric_parameters(state, self.model)
         self.model.load_optimizer(state, saved["model"])
         for name, value in state["state"].items():
-            self._declared[name].load(value)
+            self._declarations[name].load(value)
         lost = {name: part.load(records[name]) for name, part in self._parts.items() if name in records}
         # Lost attributes are kept apart, because ``finish_loading`` may apply their record again.
         self._lost = [path for name, names in lost.items() if name != "attributes" for path in names]
         self._loaded = records.get("attributes")
         self._lost_attributes = lost.get("attributes", [])
-        self._script.after_load()
+        self._discovery.after_load()
         rng.restore_generators(state["rng"], step)
 
     def _name_restored(self, record: AttributesRecord) -> None:
@@ -309,7 +327,9 @@ class JobState:
             join(path, key)
             for path, members in record["members"].items()
             for key in members
-            if _is_discovered(path) and key != "training" and join(path, key) not in self._lost_attributes
+            if _is_in_module_or_optimizer(path)
+            and key != "training"
+            and join(path, key) not in self._lost_attributes
         ]
         if self._trainable.has_changed:
             names.append("requires_grad")
@@ -331,8 +351,8 @@ class JobState:
         if has_replayed or self._attributes.has_other_iterated_state(record):
             with rng.preserved():
                 self._lost_attributes = self._attributes.apply(record, iterated=True)
-            self._script.after_load()
-        if self._script.rebuilds_caches:
+            self._discovery.after_load()
+        if self._discovery.rebuilds_caches:
             self._name_restored(record)
         if lost := [*self._lost_attributes, *self._lost]:
             _log.warning(
@@ -342,7 +362,7 @@ class JobState:
                 "state_dict() and load_state_dict()",
                 _listed(lost),
             )
-        if self._script.is_restored and (unexamined := self._attributes.unexamined(record)):
+        if self._discovery.is_restored and (unexamined := self._attributes.unexamined(record)):
             _log.warning(
                 "ProcGuard cannot see whether training changes these attributes, and has left them as the "
                 "script created them: %s. If one of them holds training state, give its owner state_dict() "
@@ -351,17 +371,17 @@ class JobState:
             )
 
 
-def _is_discovered(path: str) -> bool:
-    """Return whether an object is the script's, not a part of DDP or of an optimizer's wrapper."""
+def _is_in_module_or_optimizer(path: str) -> bool:
+    """Return whether a path starts at a module or optimizer of the script, unlike a DDP hook's state."""
     return path.startswith(("model", "optimizer ", "state["))
 
 
-def _declared_part(records: dict[str, Any]) -> dict[str, Any]:
-    """Drop what discovery has found in the script's modules and optimizers."""
+def _without_discovered(records: dict[str, Any]) -> dict[str, Any]:
+    """Drop what ``restore_attributes=False`` leaves to the script: attributes and ``requires_grad``."""
     kept = {name: record for name, record in records.items() if name != "trainable"}
     if "attributes" in kept:
         kept["attributes"] = {
-            field: {path: value for path, value in by_path.items() if not _is_discovered(path)}
+            field: {path: value for path, value in by_path.items() if not _is_in_module_or_optimizer(path)}
             for field, by_path in kept["attributes"].items()
         }
     return kept

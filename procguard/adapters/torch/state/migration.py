@@ -1,7 +1,12 @@
 """Converts the state that ``--auto-prepare`` stored in release 13b36b59 to the current records.
 
 That release kept its parts among the script's own entries of ``state``, and encoded an attribute as a scalar
-or as a tuple that begins with a tag.
+or as a tuple that begins with a tag. For example::
+
+    old:  snapshot["state"]["attributes"] = {"model": {"calls": 3, "dtype": ("dtype", "float16")}}
+    new:  snapshot["parts"]["attributes"]["members"] = {
+              "model": {"calls": 3, "dtype": {TYPE_KEY: "torch.dtype", "text": "float16"}}
+          }
 """
 
 from __future__ import annotations
@@ -27,13 +32,22 @@ def read_version_1(
     model: nn.Module,
     layouts: Mapping[str, Callable[[], Any]],
 ) -> tuple[dict[str, Any], set[str]]:
-    """Return the records, and the entries of ``saved`` that they came from. A ``Checkpointer`` had none."""
+    """Return the record of each part, and the names in ``saved`` that they came from.
+
+    Both are empty for a ``Checkpointer``, which stored only the script's own entries in that release.
+
+    Args:
+        saved: the snapshot's ``state``, with placeholders for tensors.
+        read: reads the value at a path, given a live value that shows how its tensors are sharded.
+        layouts: for each part of this job, a function that returns such a live value.
+    """
     if OLD_LOOP_KEY not in saved or LOOP_PART not in layouts:
         return {}, set()
+    # The entry of DeepSpeed or FSDP1 still belongs in ``state``.
     names = {name for name in saved if name != "procguard_engine"}
     live = layouts["optimizers"]()["by_index"]
-    examples = {f"optimizer {index}": optimizer["state"] for index, optimizer in live.items()}
-    old = {name: read(("state", name), examples.get(name)) for name in names}
+    live_states = {f"optimizer {index}": optimizer["state"] for index, optimizer in live.items()}
+    old = {name: read(("state", name), live_states.get(name)) for name in names}
     indices = [int(name.split()[1]) for name in names if name.startswith("optimizer ")]
     optimizers = {
         index: {"state": old[f"optimizer {index}"], "groups": old.get(f"groups {index}", [])}
@@ -85,12 +99,22 @@ def _attributes(old: dict[str, dict[str, Any]]) -> AttributesRecord:
                     record["members"].setdefault(f"{path}.{module}".rstrip("."), {})[TENSOR + own] = tensor
             elif is_saved(key):
                 record["members"].setdefault(path, {})[key] = _value(member)
+                # That release did not record assignments. A small tensor may be a shared constant, such as an
+                # initial best score, so it must not be overwritten in place.
                 if type(member) is tuple and member[0] == "tensor" and member[1].numel() <= SMALL_NUMEL:
                     record["replaced"].setdefault(path, []).append(key)
     return record
 
 
 def _value(old: Any) -> Any:
+    """Convert a scalar, or one of these tuples.
+
+    - ``("object", class name, whether its members were followed)``
+    - ``("generator", kind of RNG, state)``
+    - ``("tensor", data, device type)``
+    - ``(tag, content)`` for an enum, path, dtype, array or list of numbers
+    - ``(container type, items, maxlen or default factory)``, where a dictionary alternates keys and values
+    """
     if type(old) is not tuple:
         return old
     tag, content, *details = old
@@ -154,6 +178,7 @@ def _position(old: dict[str, Any]) -> PositionRecord:
 
 
 def _loader(old: dict[str, Any]) -> LoaderRecord:
+    """Convert a loader. Its attributes were under ``now`` inside an epoch, and ``before`` between two."""
     record = LoaderRecord(
         attributes=_attributes(old["now"] if "now" in old else old["before"]),
         current_pass=None,

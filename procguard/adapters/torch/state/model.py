@@ -3,8 +3,16 @@
 As in ``torch.distributed.checkpoint.state_dict``, FQNs omit the prefixes added by DDP, ``torch.compile`` and
 activation checkpointing.
 
-A resume calls ``materialize``, ``describe_mismatch``, ``load_model`` and ``load_optimizer``, in this order. A
-*path* is the tuple of keys that leads to a tensor in the saved state.
+``read`` returns the live state, with names in place of the optimizer's parameter indices::
+
+    {"model": {"fc.weight": ...},
+     "optimizer": {"state": {"fc.weight": {"exp_avg": ...}}, "param_groups": [{"params": ["fc.weight"]}]}}
+
+A *path* is the tuple of keys that leads to a tensor, such as ``("model", "fc.weight")``. ``JobState`` adds
+the entries ``state`` and ``parts`` for everything else.
+
+A resume calls ``materialize``, ``read``, ``describe_mismatch``, ``load_model`` and ``load_optimizer``, in
+this order. The queries about paths need an earlier ``read``, and ``is_read_to_host`` also ``materialize``.
 """
 
 from __future__ import annotations
@@ -38,7 +46,7 @@ ADDED_PARAMS_KEY = "optimizer_added"
 GROUP_COUNTS_KEY = "optimizer_groups"
 """The checkpoint entry for the number of parameter groups in each optimizer."""
 PLACED_KEY = "is_placed"
-"""An entry of a state that has been read: whether its checkpoint has recorded the devices of its tensors."""
+"""An entry that ``resuming.loading`` adds: whether the checkpoint has recorded the devices of its tensors."""
 
 
 class ParameterNames:
@@ -66,6 +74,7 @@ class ModelState:
     """The ``model`` and ``optimizer`` entries of a checkpoint.
 
     Args:
+        optimizer: one optimizer, or an ``OptimizerList`` that joins the groups of several.
         replicated_ranks: the ranks that hold identical copies of the non-DTensor parameters.
         weights: if given, its ``state_dict`` and ``load_state_dict`` are called instead of the model's.
         is_whole_state: False if the ranks train state that is not in ``model`` and ``optimizer``.
@@ -97,10 +106,12 @@ class ModelState:
         self._buffers = BufferShapes(model, self._canonical_fqn, self._tree.buffers())
         self._initial_shapes = _shapes(self._tree.parameters)
         self.loaded_in_place: set[KeyPath] = set()
-        """The entries whose live tensors a resume overwrites, like the parameters."""
+        """The entries whose live tensors a resume overwrites, like the parameters. ``JobState`` sets them."""
         self.copied_on_load: set[KeyPath] = set()
-        """The entries ``("parts", name)`` that copy each saved tensor to its device themselves."""
+        """The parts that copy each saved tensor to its device themselves. ``JobState`` sets them."""
         self._buffer_names: set[str] = set()
+
+    # --- saving ---------------------------------------------------------------------------------------
 
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
@@ -109,20 +120,15 @@ class ModelState:
         names = self._param_group_fqns()
         by_index = {
             index: name
-            for group, own in zip(state["param_groups"], names, strict=True)
-            for index, name in zip(group["params"], own, strict=True)
+            for group, fqns in zip(state["param_groups"], names, strict=True)
+            for index, name in zip(group["params"], fqns, strict=True)
         }
-        groups = [group | {"params": own} for group, own in zip(state["param_groups"], names, strict=True)]
+        groups = [group | {"params": fqns} for group, fqns in zip(state["param_groups"], names, strict=True)]
         by_name = {by_index.get(index, index): value for index, value in state["state"].items()}
         # Accelerate wraps the optimizer
         kind = type(getattr(self.optimizer, "optimizer", self.optimizer)).__name__
         counts = self._group_counts()
-        added = [
-            name
-            for groups in _later_groups(names, counts, self._initial_groups)
-            for group in groups
-            for name in group
-        ]
+        added = self._added_parameter_names(names, counts)
         reshaped = self._buffers.changed(weights, self._tree.buffers())
         return ({RESHAPED_KEY: reshaped} if reshaped else {}) | {
             "model": weights,
@@ -148,6 +154,32 @@ class ModelState:
                 self._tree.remember(found)
         self.parameters = self._tree.parameters
         return {key: value for key, value in found.items() if not is_lazy(value)}
+
+    def _added_parameter_names(self, names_by_group: list[list[str]], counts: list[int]) -> list[str]:
+        """Return the parameters of the groups that training has added with ``add_param_group``."""
+        added: list[str] = []
+        for groups_of_optimizer in _later_groups(names_by_group, counts, self._initial_groups):
+            for group in groups_of_optimizer:
+                added += group
+        return added
+
+    def describe_restructuring(self) -> str:
+        """Return why the model with which training began could not load the last ``read``, or nothing."""
+        before = self._initial_shapes
+        now = _shapes(self.parameters)
+        changed = before.keys() ^ now.keys() or [key for key in now if before[key] not in (None, now[key])]
+        if not changed:
+            return ""
+        name = min(changed)
+        if name not in before:
+            verb = "added"
+        elif name not in now:
+            verb = "removed"
+        else:
+            verb = "resized"
+        return f"training has {verb} the parameter {name!r}. Make that change before training starts"
+
+    # --- queries of the snapshot code -----------------------------------------------------------------
 
     def parameters_in(self, module: nn.Module) -> Iterable[torch.Tensor]:
         """Like ``module.parameters()``. For the whole model, those of the last ``read``."""
@@ -175,7 +207,7 @@ class ModelState:
         return bool(name) and not self.parameters[name].requires_grad
 
     def is_read_to_host(self, path: KeyPath) -> bool:
-        """Return whether loading copies the tensor at ``path``, so that it needs no device memory before."""
+        """Return whether a tensor may be read into host memory, because loading copies it to its device."""
         if path[0] == "model":
             return path[1] in self.parameters or path[1] in self._buffer_names or self.is_frozen_at(path)
         if path[:2] == ("optimizer", "state"):
@@ -199,6 +231,25 @@ class ModelState:
         found = gather([self.shares_optimizer_state, layout])
         self.shares_optimizer_state = all(found[rank] == [True, layout] for rank in self.replicated_ranks)
 
+    def is_distributed_over(self, ranks: int) -> bool:
+        """Return whether the model is replicated or sharded across exactly ``ranks`` ranks."""
+        meshes = [
+            parameter.device_mesh.size() for parameter in self.model.parameters() if is_dtensor(parameter)
+        ]
+        return self._is_whole_state and ranks in (len(self.replicated_ranks), *meshes)
+
+    def modules_with_unsaved_buffers(self) -> list[nn.Module]:
+        """Return the modules that leave persistent buffers out of the model's state dict."""
+        saved = set(map(id, self._model_state_dict().values()))
+        return [
+            module
+            for module in self.model.modules()
+            for name, buffer in module.named_buffers(recurse=False)
+            if id(buffer) not in saved and name not in internals.non_persistent_buffers(module)
+        ]
+
+    # --- resuming -------------------------------------------------------------------------------------
+
     def materialize(self, saved: dict[str, Any], reshaped: Iterable[str] = ()) -> None:
         """Give the model the structure of ``saved``, which pruning, lazy modules and buffers change."""
         prune_like(self.model, saved, self._canonical_fqn)
@@ -208,47 +259,24 @@ class ModelState:
         self._buffers.reshape(reshaped, saved)
         self._buffer_names = set(self.buffers())
 
-    def is_distributed_over(self, ranks: int) -> bool:
-        """Return whether the model is replicated or sharded across exactly ``ranks`` ranks."""
-        meshes = [
-            parameter.device_mesh.size() for parameter in self.model.parameters() if is_dtensor(parameter)
-        ]
-        return self._is_whole_state and ranks in (len(self.replicated_ranks), *meshes)
-
     def describe_mismatch(self, current: dict[str, Any], saved: dict[str, Any]) -> str | None:
         """Describe how ``saved`` differs in keys, shapes or optimizer class. Returns None if it matches.
 
         ``saved`` has ``TensorNode`` placeholders instead of tensors.
         """
-        ours = current["model"]
-        theirs = saved["model"]
-        if name := min(ours.keys() ^ theirs.keys(), default=None):
-            return f"only {'this model' if name in ours else 'the checkpoint'} has {name!r}"
+        live_weights = current["model"]
+        saved_weights = saved["model"]
+        if name := min(live_weights.keys() ^ saved_weights.keys(), default=None):
+            return f"only {'this model' if name in live_weights else 'the checkpoint'} has {name!r}"
         if current["optimizer_class"] != saved["optimizer_class"]:
             return f"its optimizer is {saved['optimizer_class']}, not {current['optimizer_class']}"
-        for name, node in theirs.items():
-            if (saved_form := subclasses.describe(node)) != (form := subclasses.describe(ours[name])):
+        for name, node in saved_weights.items():
+            if (saved_form := subclasses.describe(node)) != (form := subclasses.describe(live_weights[name])):
                 return f"{name!r} is {saved_form} in the checkpoint and {form} in this model"
             shape = list(self.parameters[name].shape) if name in self.parameters else None
             if isinstance(node, TensorNode) and shape not in (None, node.shape):
                 return f"{name!r} has shape {node.shape} in the checkpoint and {shape} in this model"
         return None
-
-    def describe_restructuring(self) -> str:
-        """Return why the model with which training began could not load the last ``read``, or nothing."""
-        before = self._initial_shapes
-        now = _shapes(self.parameters)
-        changed = before.keys() ^ now.keys() or [key for key in now if before[key] not in (None, now[key])]
-        if not changed:
-            return ""
-        name = min(changed)
-        if name not in before:
-            verb = "added"
-        elif name not in now:
-            verb = "removed"
-        else:
-            verb = "resized"
-        return f"training has {verb} the parameter {name!r}. Make that change before training starts"
 
     def load_model(self, state: dict[str, Any]) -> None:
         live = self._model_state_dict()
@@ -262,16 +290,6 @@ class ModelState:
             else:
                 load_weights(self.model, live, values)
 
-    def modules_with_unsaved_buffers(self) -> list[nn.Module]:
-        """Return the modules that leave persistent buffers out of the model's state dict."""
-        saved = set(map(id, self._model_state_dict().values()))
-        return [
-            module
-            for module in self.model.modules()
-            for name, buffer in module.named_buffers(recurse=False)
-            if id(buffer) not in saved and name not in internals.non_persistent_buffers(module)
-        ]
-
     def load_optimizer(self, state: dict[str, Any], weights: dict[str, Any]) -> None:
         """Load optimizer state that is keyed by FQN, after adding the groups that training had added.
 
@@ -280,23 +298,23 @@ class ModelState:
         ``weights`` has the ``TensorNode`` placeholders of the saved model.
         """
         saved = state["optimizer"]
-        theirs = [group["params"] for group in saved["param_groups"]]
-        counts = state[GROUP_COUNTS_KEY] or [len(theirs)]
-        own_counts = self._group_counts()
-        if len(counts) == len(own_counts):
-            missing = _later_groups(theirs, counts, own_counts)
+        saved_groups = [group["params"] for group in saved["param_groups"]]
+        counts = state[GROUP_COUNTS_KEY] or [len(saved_groups)]
+        live_counts = self._group_counts()
+        if len(counts) == len(live_counts):
+            missing = _later_groups(saved_groups, counts, live_counts)
             for optimizer, later in zip(optimizers_in(self.optimizer), missing, strict=True):
                 self._add_groups(optimizer, later, dict(state[ADDED_PARAMS_KEY] or ()))
-        ours = self._param_group_fqns()
-        if list(map(set, ours)) != list(map(set, theirs)):
+        live_groups = self._param_group_fqns()
+        if list(map(set, live_groups)) != list(map(set, saved_groups)):
             raise UsageError(
-                f"its optimizer has parameter groups of {list(map(len, theirs))} parameters that differ from "
-                f"this optimizer's {list(map(len, ours))}"
+                f"its optimizer has parameter groups of {list(map(len, saved_groups))} parameters that "
+                f"differ from this optimizer's {list(map(len, live_groups))}"
             )
-        indices = {name: index for index, name in enumerate(name for group in ours for name in group)}
+        indices = {name: index for index, name in enumerate(name for group in live_groups for name in group)}
         groups = [
-            group | {"params": [indices[name] for name in own]}
-            for group, own in zip(saved["param_groups"], ours, strict=True)
+            group | {"params": [indices[name] for name in fqns]}
+            for group, fqns in zip(saved["param_groups"], live_groups, strict=True)
         ]
         by_index = {indices.get(name, name): value for name, value in saved["state"].items()}
         # The script has changed the dtype of these parameters, so their optimizer state has to follow.

@@ -1,9 +1,19 @@
 """Extends the value encoder to everything that discovery can find. No value makes it fail.
 
-- An object that existed when training began becomes a *reference* to its path in the ``ObjectGraph``.
-- A tensor that shares the memory of one of the model's weights does so again after a resume.
-- A later object is saved with its attributes. A restarted script gets a new one, unless it has one already.
-- Anything else, such as an open file, is *omitted*. The decoder names it.
+The base classes in ``values`` handle scalars, containers and RNGs. They call ``decode_item`` for each item of
+a container, and ``encode_instance`` or ``decode_instance`` for anything else. That becomes a tagged dict:
+
+| Tag | Stands for |
+|---|---|
+| ``reference``, ``address`` | An object that existed when training began, or its ``id``, by its path |
+| ``object`` | A later object, with its attributes. A restarted script gets a new one, unless it has one |
+| ``same`` | Another occurrence of such an object, by its number |
+| ``weight`` | A tensor that shares the memory of a weight, and does so again after a resume |
+| ``tensor`` | A tensor that is on a device, sharded or trained |
+| ``numbers`` | A long list of numbers, as an array |
+| ``enum member``, ``function`` | An enum's member, or a function of the script in a dataset, by name |
+| ``removed`` | An attribute that training has deleted |
+| ``omitted`` | Anything else, such as an open file. The decoder lists it in ``lost`` |
 
 *Discovery* is the search of ``attributes`` for what training has changed. In decoding, ``live`` is the value
 that the restarted script has in the same place. It is reused where possible, because other objects may refer
@@ -173,6 +183,7 @@ class ObjectEncoder(Encoder):
         is_library_data = objects.is_dataset(value) and objects.library_of(type(value)) is not None
         if self.is_in_dataset and type(value) is FunctionType and (name := transforms.function_name(value)):
             return {TYPE_KEY: "function", "name": name}
+        # After ``dataset.transform = Compose(...)``, the transform is saved even though a library defines it.
         if self.is_in_dataset and transforms.can_save(value, self._graph):
             signature(objects.members_of(value), self._graph, is_data=True)  # raises for a large vocabulary
             record["children"] = list(internals.children_of(value)) if isinstance(value, nn.Module) else []
@@ -212,7 +223,12 @@ class ObjectDecoder(Decoder):
         self._graph = graph
         self._path = list[str]()
         self._objects: dict[int, Any] = {}
-        self._in_place = self._is_declared = False
+        # The two entry points, ``attribute`` and ``declared``, set these modes for the value that they
+        # decode.
+        self._in_place = False
+        """Whether live containers and tensors are overwritten instead of replaced."""
+        self._is_declared = False
+        """Whether an item that cannot be restored is dropped, instead of failing the whole value."""
 
     def attribute(self, path: str, saved: Any, live: Any, *, in_place: bool) -> Any:
         """Return the value of an attribute, or raise one of ``DECODING_ERRORS``.
@@ -242,16 +258,20 @@ class ObjectDecoder(Decoder):
     def load_members(self, path: str, owner: Any, saved: dict[str, Any], replaced: set[str]) -> None:
         """Set the members of an object.
 
+        Suppose that training has set ``self.file = open(...)`` and ``self.is_open = True``. The file cannot
+        be restored, and the flag alone would keep the object from opening it again. So flags come last, and
+        are left alone if a member is missing.
+
         ``replaced`` has the keys to which training assigned a new container or tensor.
         """
+        # A module's non-persistent buffer has a plain key in the first form, and a prefixed one in the
+        # second.
         live = objects.members_of(owner) | objects.members_of(owner, with_tensors=True)
-        is_complete = True
-        # A flag such as ``is_open`` would keep its owner from creating a missing object again.
-        kinds = SCALARS if self._rebuilds_caches else {bool}
-        flags = {key for key, member in saved.items() if type(member) in kinds and key != "training"}
-        # The flags come last, when it is known whether another member was lost.
+        lacks_member = False
+        flag_types = SCALARS if self._rebuilds_caches else {bool}
+        flags = {key for key, member in saved.items() if type(member) in flag_types and key != "training"}
         for key in sorted(saved, key=flags.__contains__):
-            if not is_complete and key in flags and live.get(key) is not saved[key]:
+            if lacks_member and key in flags and live.get(key) is not saved[key]:
                 self.lost.append(join(path, key))
                 continue
             try:
@@ -269,8 +289,9 @@ class ObjectDecoder(Decoder):
                     objects.assign(owner, key, value)
             except DECODING_ERRORS as error:
                 self.report(error, join(path, key))
-                # If the restarted script has a value of its own for this member, the flags may be set.
-                is_complete &= live.get(key) is not None and not self._rebuilds_caches
+                # The restarted script's own value can stand in, unless it may be a cache of another size.
+                if live.get(key) is None or self._rebuilds_caches:
+                    lacks_member = True
 
     def report(self, error: Exception, path: str) -> None:
         """Name the value at ``path`` as lost, or the item inside it that ``error`` names."""
@@ -377,30 +398,7 @@ class ObjectDecoder(Decoder):
     def _object(self, saved: dict[str, Any], live: Any) -> Any:
         """Restore an object that training had created, into ``live`` if possible, or else into a new one."""
         path = ".".join(self._path)
-        kind = self._class(saved, live)
-        items = None
-        if "items" in saved:  # a read-only container gets its items when it is created
-            twin: Any = live if isinstance(live, objects.CONTAINERS) else ()
-            twin = dict(twin) if isinstance(twin, dict) else list(twin)
-            items = self.decode(saved["items"], twin)
-        # An object from the start of training may still be in use under another name.
-        is_free = self._graph.path_of(live) is None and not any(
-            live is known for known in self._objects.values()
-        )
-        # Only the record of a dataset's transform has ``children``, the names of its submodules.
-        if "children" in saved and isinstance(live, nn.Module):
-            is_free &= list(internals.children_of(live)) == saved["children"]
-        if type(live) is kind and is_free and not isinstance(live, (tuple, frozenset)):
-            target = live if items is None else objects.refilled(live, items)
-        elif kind is not None and _can_create(kind):
-            target = _create(kind, items)
-        elif kind is not None and "children" in saved and transforms.can_create(kind, self._graph):
-            target = transforms.create(kind, saved["children"])
-        # No new instance can be created, so ``live`` is overwritten even though it may be in use.
-        elif type(live) is kind and not self._graph.is_excluded(live):
-            target = live
-        else:
-            raise Unrestorable(path)
+        target = self._choose_target(path, saved, live)
         self._objects[saved["number"]] = target
         reported = len(self.lost)
         self.load_members(path, target, saved["members"], replaced=set())
@@ -410,6 +408,33 @@ class ObjectDecoder(Decoder):
         if "declared" in saved and (declaration := objects.declaration_of(target)):
             self.load_declared(path, declaration, saved["declared"])
         return target
+
+    def _choose_target(self, path: str, saved: dict[str, Any], live: Any) -> Any:
+        """Return the instance that gets the saved members. A container has its items already."""
+        kind = self._class(saved, live)
+        items = None
+        if "items" in saved:  # a read-only container gets its items when it is created
+            live_items: Any = live if isinstance(live, objects.CONTAINERS) else ()
+            live_items = dict(live_items) if isinstance(live_items, dict) else list(live_items)
+            items = self.decode(saved["items"], live_items)
+        # An object from the start of training may still be in use under another name.
+        can_reuse_live = self._graph.path_of(live) is None and not any(
+            live is known for known in self._objects.values()
+        )
+        # Only the record of a dataset's transform has ``children``, the names of its submodules.
+        is_transform = "children" in saved
+        if is_transform and isinstance(live, nn.Module):
+            can_reuse_live &= list(internals.children_of(live)) == saved["children"]
+        if type(live) is kind and can_reuse_live and not isinstance(live, (tuple, frozenset)):
+            return live if items is None else objects.refilled(live, items)
+        if kind is not None and _can_create(kind):
+            return _create(kind, items)
+        if kind is not None and is_transform and transforms.can_create(kind, self._graph):
+            return transforms.create(kind, saved["children"])
+        # No new instance can be created, so ``live`` is overwritten even though it may be in use.
+        if type(live) is kind and not self._graph.is_excluded(live):
+            return live
+        raise Unrestorable(path)
 
     def _tensor(self, saved: torch.Tensor, live: Any, device: str) -> torch.Tensor:
         fits = isinstance(live, torch.Tensor) and (live.shape, live.dtype) == (saved.shape, saved.dtype)

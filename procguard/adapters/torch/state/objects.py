@@ -78,7 +78,8 @@ def is_part_of(value: Any, owner: Any, *, follows_libraries: bool) -> bool:
         return True
     if package in sys.stdlib_module_names or package == "procguard":
         return False
-    # The internals of a library's object, such as a logger's open run, belong to the process.
+    # A library's object counts inside a loader or dataset (``follows_libraries``), if it has a state dict, or
+    # if its owner is from the same library. Any other, such as a logger's open run, belongs to the process.
     return follows_libraries or has_state_dict(value) or package == library_of(type(owner))
 
 

@@ -2,8 +2,6 @@
 
 The script's variables are searched when its first step ends, and after 1, 2, 4 and so on epochs. What is
 found is compared after 2, 4, 8 and so on steps and after each epoch, so the cost vanishes in a long job.
-
-``objects.library_of`` names the installed package that defines a class, so None means the script's own code.
 """
 
 from __future__ import annotations
@@ -34,10 +32,15 @@ from procguard.system.logs import once_per_console
 
 DEPTH_MAX = 3
 ITEMS_MAX = 256
+"""The search goes this deep into a variable, and skips longer containers."""
 SEARCHED_MAX = 5_000
+"""The search ends after this many objects."""
 TENSORS_MAX = 8
+"""A fingerprint samples about this many tensors of an object."""
 SAVED_MAX = 500_000
+"""If the saved objects hold more objects than this, the search is abandoned."""
 SAVED_ITEMS_MAX = 20_000
+"""A longer container in a saved object is taken for data."""
 _OPAQUE = (type, ModuleType, FrameType, logging.Logger, torch.Tensor)
 
 _log = logging.getLogger(__name__)
@@ -49,6 +52,7 @@ class _Suspect:
     """An unsaved object, which is named in the warning once its fingerprint changes."""
 
     get: Callable[[], Any]
+    """A weak reference, if the object supports one."""
     seed: int | None
     fingerprint: Any
     changes_to_ignore: int
@@ -95,12 +99,11 @@ class ForgottenState:
         saved = _held_by(given) if found else set()
         for path, value in found:
             name = f"{path} ({type(value).__name__})"
-            tensors = [*_tensors_of(value), *(value.buffers() if isinstance(value, nn.Module) else ())]
-            is_given = id(value) in saved or id(getattr(value, "__dict__", value)) in saved
-            if is_given or (tensors and all(_address(tensor) in saved for tensor in tensors)):
+            if _is_saved(value, saved):
                 continue
             if name in self._suspects and isinstance(value, nn.Module):
-                self._suspects[name].get = getter_of(value)  # the script may have replaced it
+                # ``teacher = deepcopy(model)`` in each epoch changes the weights by replacing the module.
+                self._suspects[name].get = getter_of(value)
             elif not any(suspect.get() is value for suspect in self._suspects.values()):
                 # An evaluation that seeds its generator leaves it in the same state each time but the first.
                 ignored = 1 if rng.is_generator(value) else 0
@@ -128,6 +131,20 @@ class ForgottenState:
             )
 
 
+def _is_saved(value: Any, saved: set[int]) -> bool:
+    """Return whether ``saved``, the IDs and tensor addresses from ``_held_by``, covers an object."""
+    tensors = [*_tensors_of(value), *(value.buffers() if isinstance(value, nn.Module) else ())]
+    # The script may have passed ``vars(value)`` instead of the object.
+    if id(value) in saved or id(getattr(value, "__dict__", value)) in saved:
+        return True
+    # A wrapper around the model, for example, has no tensors of its own.
+    return bool(tensors) and all(_address(tensor) in saved for tensor in tensors)
+
+
+def _is_script_class(kind: type) -> bool:
+    return objects.library_of(kind) is None
+
+
 def _script_variables() -> Iterator[tuple[str, Any]]:
     for frame in running_frames():
         if objects.library_of_module(str(frame.f_globals.get("__name__"))) is None:
@@ -149,16 +166,17 @@ def _stateful_objects(seen: set[int], shapes: set[torch.Size]) -> Iterator[tuple
         seen.add(id(value))
         items: dict[str, Any] = {}
         has_state = hasattr(kind, "state_dict")
-        can_step = hasattr(kind, "step") and objects.library_of(kind) is None
-        if issubclass(kind, rng.GENERATORS) or (
-            (has_state or can_step) and _is_training_state(value, shapes)
-        ):
-            if not issubclass(kind, random.SystemRandom):
+        # A hand-written scheduler may have ``step`` but no ``state_dict``.
+        can_step = hasattr(kind, "step") and _is_script_class(kind)
+        is_candidate = has_state or can_step
+        if issubclass(kind, rng.GENERATORS) or (is_candidate and _is_training_state(value, shapes)):
+            if not issubclass(kind, random.SystemRandom):  # which has no state
                 yield name, value
         elif kind in (dict, list, tuple) and len(value) <= ITEMS_MAX:
             pairs = value.items() if kind is dict else enumerate(value)
             items = {f"{name}[{key!r}]": item for key, item in pairs if type(key) in SCALARS}
-        elif has_state or kind in objects.NAMESPACES or objects.library_of(kind) is None:
+        elif has_state or kind in objects.NAMESPACES or _is_script_class(kind):
+            # A holder, such as the script's own trainer, is searched. A dataset or loader is not.
             is_data = hasattr(kind, "__len__") or hasattr(kind, "__iter__")
             members = {} if is_data else getattr(value, "__dict__", {})
             items = {f"{name}.{key}": member for key, member in members.items()}

@@ -1,6 +1,8 @@
-"""Leaves to a restarted ``Checkpointer`` script the state of its modules that a snapshot must not replace.
+"""Two corrections for cases in which restoring a module's attributes would harm a ``Checkpointer`` script.
 
-Both classes are parts of the job's state that load after the attributes, and correct them.
+A resume restores each attribute that training has changed. ``UnchangedEntries`` and ``GuardedHooks`` then put
+some of the restarted script's own values back. ``JobState`` calls their ``save`` for each snapshot, and their
+``load`` after it has restored the attributes.
 """
 
 from __future__ import annotations
@@ -32,7 +34,11 @@ class EntriesRecord(TypedDict):
 class UnchangedEntries:
     """Keeps the script's values for those entries of a module's dictionaries that training has not changed.
 
-    A dictionary is saved as a whole, so one counter in a configuration would undo the edits of all others.
+    If training counts in ``self.cfg["calls"]``, all of ``cfg`` is saved. A user who edits ``cfg["dropout"]``
+    between two launches would get the old value back, so ``after_load`` sets the new one again.
+
+    State that the script saves explicitly is restored whole: the dictionaries in ``declared``, and the
+    modules that define how their state is saved (``declaration_of``).
     """
 
     record_type = EntriesRecord
@@ -48,8 +54,8 @@ class UnchangedEntries:
                 self._live.update(_dictionaries_in(path, members, DEPTH_MAX))
         self._initial = {path: _scalars_in(entries) for path, entries in self._live.items()}
         self._changed: dict[str, set[str]] = {path: set() for path in self._live}
-        self._is_known = False
-        """False after loading a checkpoint of c66d7425, which does not list the changed entries."""
+        self._has_loaded = False
+        """A checkpoint of c66d7425 lacks this record, so ``load`` is not called, and nothing is corrected."""
 
     def save(self) -> EntriesRecord:
         for path, entries in self._live.items():
@@ -58,14 +64,14 @@ class UnchangedEntries:
         return EntriesRecord(changed={path: sorted(keys) for path, keys in self._changed.items() if keys})
 
     def load(self, record: EntriesRecord) -> list[str]:
-        self._is_known = True
+        self._has_loaded = True
         for path, keys in self._changed.items():
             keys.update(record["changed"].get(path, ()))
         return []
 
     def after_load(self) -> None:
         """Call whenever the attributes have been restored."""
-        if not self._is_known:
+        if not self._has_loaded:
             return
         for path, entries in self._live.items():
             for key, value in self._initial[path].items():
@@ -92,8 +98,14 @@ class HooksRecord(TypedDict):
 class GuardedHooks:
     """Resets a flag such as ``has_hook`` if the hook that it stands for is missing after a resume.
 
-    A hook cannot be saved. Whether the script registers it again is known only when the module is first
-    called, so the flag keeps its saved value until then.
+    A resume restores the flag in this ``forward``, but a hook cannot be saved::
+
+        if not self.has_hook:
+            self.layer.register_forward_hook(...)
+            self.has_hook = True
+
+    Whether the script registers the hook again elsewhere is known only when the module is first called, so
+    the flag keeps its saved value until then.
     """
 
     record_type = HooksRecord
@@ -104,33 +116,35 @@ class GuardedHooks:
             for path, module in model.named_modules(prefix="model")
             if library_of(type(module)) is None
         }
-        self._flags = {path: _flags_of(module) for path, module in self._modules.items()}
-        self._hooks = {path: _count_hooks(module) for path, module in self._modules.items()}
-        self._checks: dict[str, Any] = {}
+        self._initial_flags = {path: _flags_of(module) for path, module in self._modules.items()}
+        self._initial_hook_counts = {path: _count_hooks(module) for path, module in self._modules.items()}
+        self._pending_checks: dict[str, Any] = {}
         self._added: dict[str, int] = {}
 
     def save(self) -> HooksRecord:
         for path in self._modules:
-            if path not in self._checks and self._changed_flags(path):
+            if path not in self._pending_checks and self._changed_flags(path):
                 self._added[path] = self._gained_hooks(path)
         return HooksRecord(added={path: count for path, count in self._added.items() if count > 0})
 
     def load(self, record: HooksRecord) -> list[str]:
         self._added = dict(record["added"])
-        for path in (self._added.keys() & self._modules.keys()) - self._checks.keys():
-            self._checks[path] = self._modules[path].register_forward_pre_hook(_Check(self._check, path))
+        for path in (self._added.keys() & self._modules.keys()) - self._pending_checks.keys():
+            self._pending_checks[path] = self._modules[path].register_forward_pre_hook(
+                _Check(self._check, path)
+            )
         return []
 
     def _gained_hooks(self, path: str) -> int:
-        return _count_hooks(self._modules[path]) - self._hooks[path]
+        return _count_hooks(self._modules[path]) - self._initial_hook_counts[path]
 
     def _changed_flags(self, path: str) -> list[str]:
-        initial = self._flags[path]
+        initial = self._initial_flags[path]
         return [key for key, value in _flags_of(self._modules[path]).items() if initial.get(key) != value]
 
     @internals.outside_of_dynamo
     def _check(self, path: str) -> None:
-        self._checks.pop(path).remove()
+        self._pending_checks.pop(path).remove()
         changed = self._changed_flags(path)
         if self._gained_hooks(path) >= self._added[path] or not changed:
             return
@@ -143,8 +157,8 @@ class GuardedHooks:
             return
         (key,) = changed
         members = vars(self._modules[path])
-        if key in self._flags[path]:
-            members[key] = self._flags[path][key]
+        if key in self._initial_flags[path]:
+            members[key] = self._initial_flags[path][key]
         else:
             del members[key]
         _log.warning("Resuming with the initial %s.%s, because a hook of that module is not saved", path, key)

@@ -1,4 +1,14 @@
-"""Plain values in ``Checkpointer(state=...)``. They are restored in place, because the script holds them."""
+"""Plain values in ``Checkpointer(state=...)``. They are restored in place, because the script holds them.
+
+Take ``state={"stats": stats}``. ``Variables.load`` refills that dictionary, and treats a tensor in it
+according to what training has done:
+
+| Training | Resume |
+|---|---|
+| ``stats["sum"] += loss`` | ``FirstTensors`` overwrites the live tensor, which the script may hold too |
+| ``stats["best"] = loss.detach()`` | ``_merge_into`` replaces the live tensor |
+| ``stats["w"] = model.weight.detach()`` | ``restore_ties`` makes it share the weight's memory again |
+"""
 
 from __future__ import annotations
 
@@ -19,7 +29,8 @@ from procguard.system.logs import once_per_console
 
 _MUTABLE = (dict, list, set, deque)
 _NAMES_KEY = "__procguard_initial_names__"
-"""The keys that the script began with. They tell a key that an edit added from one that training deleted."""
+"""The keys that the script began with. A live key that the saved content lacks was deleted by training if
+it is among these. Otherwise, the user has added it to the script between two launches."""
 _TIES_KEY = "__procguard_ties__"
 """The tensors that share the memory of a weight, and must do so again after a resume."""
 _UNREPLACED_KEY = "__procguard_unreplaced__"
@@ -102,6 +113,7 @@ class Variables:
             record = {"content": record, _NAMES_KEY: []}
         live = self._content
         decoder = ObjectDecoder(self._graph)
+        # Decode as for ``load_state_dict``: into new containers, without the items that cannot be restored.
         saved = decoder.declared(self._name, record["content"], live)
         if restored := self._first_tensors.restore(saved, set(record.get(_UNREPLACED_KEY, ()))):
             saved = _substituted(saved, restored)
@@ -109,7 +121,8 @@ class Variables:
             added_by_edit = set(self._initial_names) - set(record[_NAMES_KEY])
             saved |= {key: live[key] for key in live if key in added_by_edit and key not in saved}
         # A value that could not be decoded is missing from ``saved``, which must not look like a deletion.
-        if _merged(live, saved, keeps_missing=bool(decoder.lost)) is not live:
+        merged = _merge_into(live, saved, keeps_missing=bool(decoder.lost))
+        if merged is not live:  # the script would never see a replacement
             decoder.lost.append(self._name)
         if ties := record.get(_TIES_KEY):
             restore_ties(live, self._modules(), ties)
@@ -140,27 +153,30 @@ def _substituted(value: Any, by_id: dict[int, torch.Tensor]) -> Any:
     return by_id.get(id(value), value)
 
 
-def _merged(live: Any, saved: Any, *, keeps_missing: bool) -> Any:
+def _merge_into(live: Any, saved: Any, *, keeps_missing: bool) -> Any:
     """Return ``live`` with the contents of ``saved`` if that is safe, and otherwise ``saved``."""
     if live is saved:
         return live
     if rng.is_generator(saved):
         return rng.restored(rng.state_of(saved), live)
     if isinstance(live, torch.Tensor) and isinstance(saved, torch.Tensor):
-        # An optimizer holds a trained tensor. Any other may be a view of the data or of the weights.
+        # A trained tensor is overwritten, because an optimizer holds it. Any other is replaced, because it
+        # may be a view of the data or of the weights.
         if not (live.requires_grad and live.is_leaf and live.shape == saved.shape):
             return saved
         live.detach().copy_(saved.detach())
         return live
     if isinstance(live, dict) and isinstance(saved, dict):
         items = {
-            key: _merged(live.get(key), item, keeps_missing=keeps_missing) for key, item in saved.items()
+            key: _merge_into(live.get(key), item, keeps_missing=keeps_missing) for key, item in saved.items()
         }
         return objects.refilled(live, {**live, **items} if keeps_missing else items)
     if type(live) is type(saved) and type(live) in (list, tuple):
-        # The items of a new list are often one and the same container, so those are replaced.
+        # After ``[[]] * n``, all live items are the same list. So containers are replaced, not refilled.
         saved = type(saved)(
-            item if isinstance(item, _MUTABLE) else _merged(item_of(live, index), item, keeps_missing=False)
+            item
+            if isinstance(item, _MUTABLE)
+            else _merge_into(item_of(live, index), item, keeps_missing=False)
             for index, item in enumerate(saved)
         )
     return objects.refilled(live, saved) if type(live) is type(saved) and type(live) in _MUTABLE else saved
