@@ -92,7 +92,7 @@ def remove_traces_of_load(graph: ObjectGraph, before_load: Description, in_saved
             if key not in wanted:
                 objects.remove(owner, key)
             elif wanted[key]:
-                objects.assign(owner, key, ast.literal_eval(wanted[key]))
+                objects.assign(owner, key, _value_of(wanted[key]))
 
 
 def _owners(graph: ObjectGraph) -> Iterator[tuple[Node, Any]]:
@@ -108,3 +108,15 @@ def _literal(node: Node, value: Any) -> str:
         items = [*value, *(value.values() if type(value) is dict else ())]
     text = repr(value) if all(type(item) in SCALARS for item in items) else ""
     return text if len(text) <= LITERAL_CHARS_MAX else ""
+
+
+def _value_of(literal: str) -> Any:
+    """Undo ``_literal``."""
+    return ast.literal_eval(_NonfiniteFloats().visit(ast.parse(literal, mode="eval")))
+
+
+class _NonfiniteFloats(ast.NodeTransformer):
+    """Turns ``inf`` and ``nan`` into constants, because ``literal_eval`` rejects them as names."""
+
+    def visit_Name(self, node: ast.Name) -> ast.AST:
+        return ast.Constant(float(node.id)) if node.id in ("inf", "nan") else node
