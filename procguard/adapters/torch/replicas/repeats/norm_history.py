@@ -3,6 +3,13 @@
 ``GradientChecker`` calls this in every step. There are two ways to be an outlier. The total norm may be
 *extreme*, far above its recent values. Or single tensors may have jumped, by more than their own recent
 spread explains. Medians and percentiles are used throughout, so that one outlier does not hide the next.
+
+Repeating a step tells faulty hardware from unusual data, but costs time. So the action depends on the kind::
+
+    jumped, familiar   repeated only if the ``RepeatBudget`` is full
+    jumped             repeated if the budget has credit
+    extreme            repeated regardless of the budget
+    unexplained        also repeated without ``check_outliers=True``; if it cannot be, see ``Rejections``
 """
 
 from __future__ import annotations
@@ -94,6 +101,7 @@ class NormHistory:
             return None
         total = hypot(*norms)
         usual = median(self._totals)
+        # Most steps end here, without a look at single tensors: the total is barely above the usual one.
         if total < max(JUMP / 2 * usual, self._floor):
             return None
         # With the maximum instead of a percentile, one unusual batch would hide the errors after it.
@@ -103,14 +111,22 @@ class NormHistory:
             return Outlier(
                 factor, is_extreme=True, is_unexplained=total >= UNEXPLAINED * max(usual, self._floor)
             )
-        # A small tensor may vary widely, so the unusual tensors together must make up a usual gradient.
-        last = list(map(min, self._rows[-1], self._rows[-2]))
-        jumps = [(index, norm) for index, norm in enumerate(norms) if norm > JUMP * last[index]]
-        if hypot(*(norm for _, norm in jumps)) < usual:
-            return None
-        if hypot(*(norm for i, norm in jumps if self._deviations(i, norm) > DEVIATIONS_MIN)) < usual:
+        if not self._has_jumped(norms, usual):
             return None
         return Outlier(factor, is_familiar=self._is_familiar(norms, factor))
+
+    def _has_jumped(self, norms: Norms, usual_total: float) -> bool:
+        """Return whether the tensors that have jumped are, together, as large as a whole usual gradient.
+
+        A small tensor, such as a bias, may vary widely, so its jump alone does not count.
+        """
+        # Take the smaller of the last two norms, because the last step may have been an outlier too.
+        last = list(map(min, self._rows[-1], self._rows[-2]))
+        jumps = [(index, norm) for index, norm in enumerate(norms) if norm > JUMP * last[index]]
+        if hypot(*(norm for _, norm in jumps)) < usual_total:  # spares the costlier test below
+            return False
+        beyond_spread = [norm for index, norm in jumps if self._deviations(index, norm) > DEVIATIONS_MIN]
+        return hypot(*beyond_spread) >= usual_total
 
     def _is_familiar(self, norms: Norms, factor: float) -> bool:
         shape = _shape(norms)
@@ -166,7 +182,7 @@ class Rejections:
         """The norm of the last discarded attempt, until a step commits without an outlier."""
 
     def obstacle(self, norm: float, applied_norm: float, usual_norm: float, contributors: int) -> str:
-        """Return why the step must commit, or an empty string.
+        """Return what prevents discarding the step, which then commits, or an empty string.
 
         Args:
             norm: the norm of this rank's own gradients.

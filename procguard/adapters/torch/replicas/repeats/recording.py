@@ -123,6 +123,7 @@ class Recorder:
                 and buffer.numel() <= SMALL_ELEMENTS
                 and not (buffer.is_inference() or buffer.is_quantized)
             ):
+                # These are filled below, with one call per dtype instead of one per buffer.
                 content = torch.empty_like(buffer)
                 found.append((module, name, buffer, content))
                 copies.setdefault(buffer.dtype, []).append((content, buffer.detach()))

@@ -54,6 +54,7 @@ class Decision(NamedTuple):
     action: Action
     blamed: tuple[int, ...] = ()
     is_reproducible: bool = True
+    """If False, the job warns once, and from then on repeats an outlier only if it is extreme."""
 
 
 def after_swap(results: Mapping[int, Result], suspect: int, peer: int, limit: float) -> Decision:
@@ -68,32 +69,47 @@ def after_swap(results: Mapping[int, Result], suspect: int, peer: int, limit: fl
     differing = {replica for replica, result in results.items() if result.nearest > min(limit, REPRODUCED)}
     if not differing:
         return Decision(Action.COMMIT)
-    # A peer that has been wrong since its start does not recognize its own outliers.
-    if results[peer].nearest > SIMILAR and not (results[peer].is_outlier or results[peer].has_grown):
+    suspects_samples_on_peer = results[peer]
+    peers_samples_on_suspect = results[suspect]
+    # ``has_grown`` covers a peer that has been wrong since its start, and so sees no outlier of its own.
+    is_large_on_peer = suspects_samples_on_peer.is_outlier or suspects_samples_on_peer.has_grown
+    if suspects_samples_on_peer.nearest > SIMILAR and not is_large_on_peer:
         # The outlier has vanished on the peer, so the suspect was wrong. This attempt can commit if all other
         # results were reproduced, but not if the suspect has produced another outlier.
         if differing == {peer}:
             return Decision(Action.COMMIT, (suspect,))
-        if results[suspect].nearest > SIMILAR and results[suspect].is_outlier:
+        if peers_samples_on_suspect.nearest > SIMILAR and peers_samples_on_suspect.is_outlier:
             return Decision(Action.DISCARD, (suspect,))
     return Decision(Action.REPEAT)
 
 
 def after_repeat(results: Mapping[int, Result], attempts: int, limit: float) -> Decision:
-    """Decide after every replica has computed its own samples again, in attempt number ``attempts``."""
+    """Decide after every replica has computed its own samples again, in attempt number ``attempts``.
+
+    ``limit`` is ``AUDITED`` in an audit, and otherwise ``SIMILAR``. If the other replicas reproduce their
+    results, one replica's norms lead to::
+
+        norms     nearest  farthest  the replica is          decision
+        9, 9      0        0         not differing           commit
+        9, 1      0.89     0.89      unconfirmed             repeat: either could be wrong
+        9, 1, 1   0        0.89      differing, confirmed    commit the latest, and blame it for the 9
+        9, 1, 4   0.56     0.75      unconfirmed, erratic    discard, and blame it
+    """
     differing = {replica: result for replica, result in results.items() if result.farthest > limit}
-    # A latest result that matches one earlier result, but not another, shows which of them was wrong.
+    # The latest result of these replicas matches no earlier one, so it may be the wrong one.
     unconfirmed = {
         replica for replica, result in differing.items() if CONTROL_MARGIN * result.nearest > result.farthest
     }
     if unconfirmed and attempts < ATTEMPTS_MAX:
         return Decision(Action.REPEAT)
     failing = differing.keys() | {replica for replica, result in results.items() if result.has_failed_audit}
+    is_audit = limit == AUDITED
     # If most replicas fail audits, the script is a likelier cause than their hardware.
-    is_common = limit == AUDITED and len(failing) > max(1, len(results) / 2)
-    if differing and is_common and not any(result.is_outlier for result in differing.values()):
+    most_fail_audits = is_audit and len(failing) > max(1, len(results) / 2)
+    if differing and most_fail_audits and not any(result.is_outlier for result in differing.values()):
         return Decision(Action.COMMIT, is_reproducible=False)  # as with a coin that the script flips
-    # A replica that never reproduces a result, while the others do, is erratic.
+    # A replica that never reproduces a result, while the others do, is erratic. If all differ, there is no
+    # control, and the largest possible distance makes none erratic.
     control = max(
         [result.farthest for replica, result in results.items() if replica not in differing], default=1.0
     )
