@@ -58,7 +58,8 @@ class Bucket:
         self.last = set(range(len(parameters)))
         """The parameters that are likely to complete the bucket.
 
-        That is all of them at first. After a pass, it is the last to arrive, and one that got no gradient.
+        ``Reduction`` watches these, and sets them after each pass: the last to arrive, and one that got no
+        gradient, in case that one does next time.
         """
         self._unused: list[int] = []
         self._version: int | None = None
@@ -75,8 +76,8 @@ class Bucket:
         """Start a backward pass. If the script has kept an earlier gradient, leave the memory to it."""
         self._unused = []
         self._version = None
-        for index, given in self._assigned_grads.items():
-            kept = given()
+        for index, reference in self._assigned_grads.items():
+            kept = reference()
             if kept is not None and self.parameters[index].grad is not kept:
                 self.flat = None
                 return
@@ -105,13 +106,14 @@ class Bucket:
         """Copy some parameters' gradients, times ``scale``, into the bucket, and make ``grad`` a view of it.
 
         A missing gradient counts as zeros. A frozen parameter keeps ``grad=None`` so that optimizers skip it,
-        unless ``include_frozen`` is set.
+        unless ``include_frozen`` is set. ``scale`` is 0 if this replica's gradients must not count.
         """
         if self.flat is None:
             self._allocate()
         parameters = self.parameters
         views = self._views
-        moved = [
+        # Autograd accumulates into an existing view, but allocates a new gradient after ``grad = None``.
+        outside = [
             index for index, gradient in gradients.items() if gradient.data_ptr() != self._addresses[index]
         ]
         absent = (
@@ -119,35 +121,40 @@ class Bucket:
         )
         with torch.no_grad():
             # If ``scale`` is 0, zero the gradients rather than multiplying them, because NaN * 0 is NaN.
-            unused = absent if scale else indices
-            if unused:
-                internals.zero_all([views[index] for index in unused])
-                self._unused += unused
+            to_zero = absent if scale else indices
+            if to_zero:
+                internals.zero_all([views[index] for index in to_zero])
+                self._unused += to_zero
             if scale and gradients:
-                self._copy(gradients, moved, scale, is_whole=len(indices) == len(parameters))
-        moved += [index for index in absent if include_frozen or parameters[index].requires_grad]
-        owners = list(map(parameters.__getitem__, moved))
+                self._copy(gradients, outside, scale, is_whole=len(indices) == len(parameters))
+        # Point ``grad`` at the bucket wherever it does not point there yet.
+        to_assign = outside + [index for index in absent if include_frozen or parameters[index].requires_grad]
+        owners = list(map(parameters.__getitem__, to_assign))
         # ``detach`` creates tensor objects that the bucket does not hold, so ``begin`` can tell from a weak
         # reference whether the script has kept one.
-        given = list(map(torch.Tensor.detach, map(views.__getitem__, moved)))
+        new_grads = list(map(torch.Tensor.detach, map(views.__getitem__, to_assign)))
         if self._is_sharded:
-            given = list(map(distributed_like, owners, given))
-        for parameter, gradient in zip(owners, given, strict=True):
+            new_grads = list(map(distributed_like, owners, new_grads))
+        for parameter, gradient in zip(owners, new_grads, strict=True):
             parameter.grad = gradient
-        self._assigned_grads.update(zip(moved, map(weakref.ref, given), strict=True))
+        self._assigned_grads.update(zip(to_assign, map(weakref.ref, new_grads), strict=True))
 
     def _copy(
-        self, gradients: Mapping[int, torch.Tensor], moved: list[int], scale: float, *, is_whole: bool
+        self, gradients: Mapping[int, torch.Tensor], outside: list[int], scale: float, *, is_whole: bool
     ) -> None:
-        """Write the scaled gradients to their views. Those in ``moved`` are not in the bucket yet."""
+        """Write the scaled gradients to their views. Those in ``outside`` are not in the bucket yet.
+
+        On a CPU, each gradient is scaled as it is copied. The exception is a whole bucket of small gradients,
+        for which one batched copy and one multiplication take fewer calls. A GPU always uses batched calls.
+        """
         assert self.flat is not None
         views = self._views
         if scale != 1 and self.flat.is_cpu and (self.large or not is_whole):
             for index, gradient in gradients.items():  # one pass over the memory instead of two
                 torch.mul(gradient, scale, out=views[index])
             return
-        if moved:
-            internals.copy_all([views[index] for index in moved], [gradients[index] for index in moved])
+        if outside:
+            internals.copy_all([views[index] for index in outside], [gradients[index] for index in outside])
         if scale != 1 and is_whole:
             self.flat[: self._use_counts_offset].mul_(scale)
         elif scale != 1:
@@ -184,13 +191,18 @@ class Bucket:
             return False
         gradients = [parameter.grad for parameter in self.parameters]
         pairs = zip(map(local, gradients) if self._is_sharded else gradients, self._addresses, strict=True)
-        moved = [
+        replaced = [
             gradient for gradient, address in pairs if gradient is not None and gradient.data_ptr() != address
         ]
-        return internals.version_of(self.flat) != self._version or any(gradient.numel() for gradient in moved)
+        return internals.version_of(self.flat) != self._version or any(
+            gradient.numel() for gradient in replaced
+        )
 
     def may_have_unused(self, *, contributed: bool) -> bool:
-        """Return whether ``use_counts`` must be read to find parameters that no rank used."""
+        """Return whether ``use_counts`` must be read to find parameters that no rank used.
+
+        There are none if this rank has used them all, and has ``contributed`` its gradients to the sum.
+        """
         return self._extras_offset > self._use_counts_offset and (bool(self._unused) or not contributed)
 
     def drop_unused(self, use_counts: Sequence[float]) -> None:

@@ -7,19 +7,18 @@ buckets depend only on the parameters, and all replicas reduce them in the same 
 A peer's failure never raises inside autograd. Instead, the affected gradients are zeroed, and
 ``should_commit`` returns False.
 
-A backward pass goes through three stages:
+Take six parameters in two buckets, whose gradients arrive in the order ``[f e d] [c b a]``:
 
-1. ``Arrivals`` calls ``_on_gradient`` for the first gradient, which creates a ``Reduction``, and for each one
-   that may complete a bucket, which starts that bucket's all-reduce. The other gradients are *muted*: they
-   cost no Python call, and are recorded in bulk.
-2. At the end of the pass, ``_finish`` sends the remaining buckets and waits. A job with one process has
-   nothing to send, and uses a ``LocalPass`` instead.
-3. The Manager calls ``check_before_commit``, and after a commit the optimizer has ``on_commit`` called.
+1. For ``f``, ``Arrivals`` calls ``_on_arrival``. That creates the pass's ``Reduction``, which *watches* ``d``
+   and ``a``, because they completed their buckets last time. The others are *muted*: they cost no Python
+   call.
+2. ``e`` is only logged. The call for ``d`` records both, and starts the first bucket's all-reduce. Likewise,
+   ``a`` starts the second.
+3. At the end of the pass, ``_finish`` sends any bucket that is still incomplete, and waits.
+4. ``optimizer.step()`` leads to ``check_before_commit``, and then to ``on_commit`` or ``_on_discard``. These
+   calls, like ``_awaits_repair``, come through ``loop_of(manager).models``, which lists all wrappers.
 
-``FiniteCheck`` keeps NaN gradients out of the average, unless the script *repairs* them before the update.
-``LaunchOrder`` learns the order in which the buckets become ready. A *stale* gradient is one that only a
-discarded step has created. It is removed, or else weight decay and momentum would change an unused parameter.
-``loop_of(manager).models`` lists all wrappers, and passes the optimizer's and the Manager's calls to them.
+A job with one process has nothing to send. The last section of the class handles it.
 """
 
 from __future__ import annotations
@@ -130,28 +129,34 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         self._bucket_cap_bytes = bucket_cap_mb * MEBIBYTE
         self._averaged = AveragedParameters(self, module)
         loop_of(manager).device = compute_device(self._averaged.tensors[0])
+        self._torch_wrappers = ddp_modules(module)
+        # An inner torch DDP overwrites the gradients at the end of the backward pass.
+        self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
+        self._ranks_verified = self._spans_replica
+
+        # The buckets, which are rebuilt when the trained parameters change
         self._layout: list[tuple[object, ...]] = []
         self._buckets: list[Bucket] = []
         self._bucket_slots: dict[int, tuple[int, int]] = {}
         """Maps ``id(parameter)`` to ``(bucket index, index within the bucket)``."""
         self._units = fsdp_units(module)
         self._order = LaunchOrder() if self._spans_replica else None
+
+        # The running backward pass
+        self._backward_id = NO_BACKWARD
         self._reduction: Reduction | None = None
+        self._is_synchronizing = True  # False inside ``no_sync``
+        self._pass_only_accumulates = False
+
+        # The current step
+        self._arrived: set[int] = set()  # IDs of the parameters whose hook has fired
         self._finished_reduction: Reduction | LocalPass | None = None
         """Kept until the commit, because a reduction may defer checks that need a GPU sync."""
-        self._backward_id = NO_BACKWARD
-        self._arrived: set[int] = set()  # IDs of the parameters whose hook has fired in this step
-        self._stale = StaleGradients()
-        self._torch_wrappers = ddp_modules(module)
-        # An inner torch DDP overwrites the gradients at the end of the backward pass.
-        self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
-        self._ranks_verified = self._spans_replica
-        # These two identify a step as ``manager.steps_begun()`` does.
-        self._reduction_started_step = 0
+        self._reduction_started_step = 0  # this and the next are values of ``manager.steps_begun()``
         self._reduction_finished_step = 0
         self._gave_gradients_to_frozen = False
-        """A heal after the backward pass may unfreeze parameters, which then need the averaged gradients."""
-        self._is_synchronizing = True
+
+        self._stale = StaleGradients()
         self._statistics = RunningStatistics(module)
         self._norms = GradientNorms()
         self._finite: FiniteCheck | None = None
@@ -174,15 +179,13 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         is_one_rank = self._spans_replica and not (dist.is_initialized() and dist.get_world_size() > 1)
         self._is_sharded = any(map(is_dtensor, parameters))
         is_plain = not (self._torch_wrappers or self._is_sharded)
-        self._is_alone = is_one_rank and is_plain and not getattr(self._manager, "has_peers", True)
+        self._is_single_process = is_one_rank and is_plain and not getattr(self._manager, "has_peers", True)
         """Whether the job is one process with a plain model, whose gradients are checked but not sent."""
-        self._may_miss_backward = self._is_alone and self._overlaps
-        """Whether only two trained parameters have hooks, to check the gradients before any clipping."""
-        self._overlaps &= not self._is_alone
+        self._has_two_hooks = self._is_single_process and self._overlaps
+        """Whether only the first and last trained parameters have hooks. See the last section."""
+        self._overlaps &= not self._is_single_process
         self._arrivals = Arrivals(self._on_arrival)
-        self._muted_accumulate = False
-        """Whether the muted gradients belong to a pass that only accumulates."""
-        if self._may_miss_backward:  # a frozen parameter's hook costs nothing until it may be needed
+        if self._has_two_hooks:  # a frozen parameter's hook costs nothing until it may be needed
             parameters = [trained[0], trained[-1], *self._averaged.others(parameters)]
         self._arrivals.hook(parameters)
 
@@ -222,42 +225,6 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         self._abandon_reduction()
         self._finish()
 
-    def end_failed_step(self) -> None:
-        """Run the intra-replica collectives that a failed step skipped, so that other ranks do not hang."""
-        if self._local_group is None or self._manager.errored() is None or self.has_reduced():
-            return
-        if self._reduction_started_step != self._manager.steps_begun():
-            self._abandon_reduction()
-        elif self._reduction is None:
-            return  # the reduction was abandoned midway, so it is unknown which collectives remain
-        self._backward_id = NO_BACKWARD
-        self._finish()
-
-    def check_before_commit(self) -> None:
-        """Run the reduction's deferred checks. Raises ``UsageError`` if a gradient was not averaged."""
-        self._finish_missed_backward()
-        finished = self._finished_reduction
-        # If only some gradients have changed since the check, another backward pass has missed both hooks.
-        if self._may_miss_backward and isinstance(finished, LocalPass) and finished.may_be_outdated():
-            self._finish_late()
-        self._run_deferred_checks()
-        if self._finite is not None:
-            self._finite.check_repair(self._averaged.tensors)
-        self._check_parameters()
-        self._check_ranks()
-
-    def on_commit(self) -> None:
-        """Apply the averaged batch norm statistics. Call this after a step has committed."""
-        if self.has_reduced():
-            self._statistics.apply()
-            if self._order is not None:
-                self._order.commit()
-                self._stale.on_commit(self._averaged.tensors)
-        if self._gave_gradients_to_frozen:
-            for parameter in self._averaged.tensors:
-                if not parameter.requires_grad:
-                    parameter.grad = None
-
     def has_reduced(self) -> bool:
         """Return whether this step's gradients have been averaged."""
         return self._reduction_finished_step == self._manager.steps_begun()
@@ -284,6 +251,8 @@ class DistributedDataParallel(internals.GraphSplittingModule):
     def _is_accumulating(self) -> bool:
         return not self._is_synchronizing
 
+    # --- during the backward pass -------------------------------------------------------------------
+
     def _on_arrival(self, key: int) -> None:
         if (parameter := self._averaged.find(key)) is not None and not self._is_retired:
             self._record_muted()
@@ -292,30 +261,34 @@ class DistributedDataParallel(internals.GraphSplittingModule):
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         """Handle a gradient that is not muted: start the pass's reduction, and send any complete bucket."""
         key = id(parameter)
-        # The first gradient of a pass schedules ``_finish``, unless the pass only accumulates.
-        self._muted_accumulate = self._is_accumulating()
-        if not self._muted_accumulate and self._backward_id != internals.current_backward():
-            if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
-                # ``forward`` normally abandons an earlier step's reduction, but not under ``torch.compile``.
-                self._abandon_reduction()
-            self._backward_id = internals.current_backward()
-            after_backward(self._backward_ended)
-        overlaps = self._overlaps and not self._muted_accumulate
+        self._pass_only_accumulates = self._is_accumulating()
+        if not self._pass_only_accumulates and self._backward_id != internals.current_backward():
+            self._schedule_finish()
+        sends_during_pass = self._overlaps and not self._pass_only_accumulates
         if self._reduction is None:
             # Starting a step may load a peer's weights, so that waits for ``_finish``, without overlap.
-            if overlaps and not backward_must_start_step(self._manager):
+            if sends_during_pass and not backward_must_start_step(self._manager):
                 self._reduction = self._new_reduction()
-            # Mute all gradients except the *watched* ones, which may complete a bucket.
-            self._arrivals.select(self._averaged.ids, self._reduction.watched() if self._reduction else ())
-        reduction = self._reduction if overlaps else None
+            watched = self._reduction.watched() if self._reduction else ()
+            self._arrivals.select(self._averaged.ids, excepted=watched)  # for ``mute``, below
+        reduction = self._reduction if sends_during_pass else None
         if reduction is not None:
             reduction.use_current_stream(parameter)
         self._record([key])
         # ``_record`` may have just turned the overlap off.
         if reduction is not None and self._overlaps:
-            # ``ready`` returns further gradients to watch, which must no longer be muted.
-            self._arrivals.deselect(reduction.ready(*self._bucket_slots[key]))
-        self._arrivals.mute(parameter)
+            newly_watched = reduction.ready(*self._bucket_slots[key])
+            self._arrivals.deselect(newly_watched)
+        # ``_record_muted`` has ended the muting. Mute the selected parameters until the next call.
+        self._arrivals.mute(arrived=parameter)
+
+    def _schedule_finish(self) -> None:
+        """At the first gradient of a backward pass, have autograd call ``_backward_ended`` at its end."""
+        if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
+            # ``forward`` normally abandons an earlier step's reduction, but not under ``torch.compile``.
+            self._abandon_reduction()
+        self._backward_id = internals.current_backward()
+        after_backward(self._backward_ended)
 
     def _record_muted(self) -> None:
         if keys := self._arrivals.take():
@@ -323,7 +296,7 @@ class DistributedDataParallel(internals.GraphSplittingModule):
 
     def _record(self, keys: list[int]) -> None:
         self._stale.on_gradients(keys)
-        if self._muted_accumulate:
+        if self._pass_only_accumulates:
             return
         self._arrived.update(keys)
         reduction = self._reduction if self._overlaps else None
@@ -334,31 +307,6 @@ class DistributedDataParallel(internals.GraphSplittingModule):
                 "use_reentrant=True; later steps will average gradients after backward instead"
             )
 
-    def _finish_missed_backward(self) -> None:
-        """Before an update, check the gradients of a backward pass that has reached no hook."""
-        if not self._may_miss_backward:
-            return
-        if self._manager.is_in_step():
-            is_due = not self.has_reduced()
-        else:
-            is_due = loop_of(self._manager).models.may_have_run_forward()
-        if is_due and any(parameter.grad is not None for parameter in self.module.parameters()):
-            self._finish_late()
-
-    def _finish_late(self) -> None:
-        """Check gradients that the few hooks have missed, and hook all parameters from now on."""
-        if not (self._is_accumulating() or (self._manager.is_in_step() and self._manager.errored())):
-            self._may_miss_backward = False
-            self._arrivals.hook(self._averaged.including_frozen())
-            self._finish()
-            self._norms.clear()  # the script may have clipped or unscaled the gradients
-
-    def _on_discard(self) -> None:
-        """In a job with one process, mark a discarded step's new gradients, and watch for their reuse."""
-        if self._is_alone:
-            self._record_muted()
-            self._arrivals.hook(self._stale.mark(self._averaged.tensors))
-
     def _new_reduction(self) -> Reduction:
         self._run_deferred_checks()
         self._prepare_buckets()
@@ -367,14 +315,98 @@ class DistributedDataParallel(internals.GraphSplittingModule):
             self._manager, self._buckets, self._statistics, self._local_group, self._finite, self._order
         )
 
-    def _run_deferred_checks(self) -> None:
-        finished = self._finished_reduction
-        self._finished_reduction = None
-        if finished is not None and finished.step == self._manager.steps_begun():
-            finished.sync_before_commit()
+    def _prepare_buckets(self) -> None:
+        has_changed = self._averaged.update(self._manager)
+        layout = layout_of(self._averaged.tensors)
+        if has_changed or layout != self._layout:
+            self._layout = layout
+            loop_of(self._manager).device = compute_device(self._averaged.tensors[0])
+            self._buckets = self._new_buckets()
+            self._bucket_slots = {
+                id(parameter): (number, index)
+                for number, bucket in enumerate(self._buckets)
+                for index, parameter in enumerate(bucket.parameters)
+            }
+        for bucket in self._buckets:
+            bucket.begin()
+
+    def _new_buckets(self) -> list[Bucket]:
+        # FSDP delivers the gradients of one unit together, so keep them adjacent.
+        parameters = sorted(self._averaged.tensors, key=lambda parameter: self._units.get(id(parameter), -1))
+        ranks = 1 if self._local_group is None else self._local_group.size()
+        num_extras = num_extras_needed(self._finite, self._order, ranks)
+        buckets = buckets_of(
+            parameters, FIRST_BUCKET_MB * MEBIBYTE, self._bucket_bytes(), self._spans_replica, num_extras
+        )
+        if self._spans_replica:
+            pad(buckets, ranks)
+        return buckets
+
+    def _bucket_bytes(self) -> float:
+        if not self._spans_replica:
+            return self._bucket_cap_bytes
+        total_bytes: int = sum(local(tensor).nbytes for tensor in self._averaged.tensors)
+        return min(self._bucket_cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / TARGET_BUCKET_COUNT))
+
+    # --- at the end of the backward pass ------------------------------------------------------------
+
+    def _backward_ended(self) -> None:
+        # Each nested (reentrant) backward queues this callback, but it must run only once.
+        if self._backward_id != NO_BACKWARD:
+            self._backward_id = NO_BACKWARD
+            self._finish()
+
+    def _finish(self) -> None:
+        """Complete the reduction of a backward pass, and start the step first if the loop has not."""
+        self._record_muted()
+        if backward_must_start_step(self._manager):
+            begin_step_after_backward(self._manager)
+        reduction: Reduction | LocalPass
+        if self._is_single_process:
+            self._run_deferred_checks()
+            self._averaged.update(self._manager)
+            reduction = LocalPass(self._manager, self._averaged.tensors, self._statistics, self._finite)
+        else:
+            reduction = self._reduction or self._new_reduction()
+            self._reduction = None
+        # Remove the gradients that only a discarded step has created, or else weight decay and momentum would
+        # change an unused parameter.
+        if not self.has_reduced():
+            self._stale.drop()
+        reduction.finish()
+        # This step may be discarded too, so its new gradients count as stale until it commits. That relies on
+        # hooks, which PyTorch's DDP does not fire when it sets gradients.
+        if self._spans_replica and not (self._torch_wrappers or self._is_single_process):
+            self._stale.mark(self._averaged.tensors)
+        self._finished_reduction = reduction
+        # A replica that is still loading a peer's state contributes nothing, and receives averages even for
+        # frozen parameters, which that state may unfreeze. ``on_commit`` clears those that stay frozen.
+        self._gave_gradients_to_frozen = reduction.is_non_participant
+        self._reduction_finished_step = self._manager.steps_begun()
+
+    def _abandon_reduction(self) -> None:
+        self._backward_id = NO_BACKWARD
+        reduction = self._reduction
+        self._reduction = None
+        self._record_muted()
+        if reduction is not None:
+            reduction.abort()
+
+    # --- in optimizer.step() ------------------------------------------------------------------------
+
+    def end_failed_step(self) -> None:
+        """Run the intra-replica collectives that a failed step skipped, so that other ranks do not hang."""
+        if self._local_group is None or self._manager.errored() is None or self.has_reduced():
+            return
+        if self._reduction_started_step != self._manager.steps_begun():
+            self._abandon_reduction()
+        elif self._reduction is None:
+            return  # the reduction was abandoned midway, so it is unknown which collectives remain
+        self._backward_id = NO_BACKWARD
+        self._finish()
 
     def _awaits_repair(self) -> bool:
-        """Return whether the step can commit only if the script repairs its non-finite gradients."""
+        """Return whether the step can commit only if the script replaces or drops its NaN gradients."""
         if self._finite is None or not loop_of(self._manager).script_may_repair:
             return False
         self._finish_missed_backward()
@@ -382,11 +414,31 @@ class DistributedDataParallel(internals.GraphSplittingModule):
         awaits = self._finite.awaits_repair
         return any(all_gather_values(awaits)) if self._is_sharded else awaits  # a NaN may be in one shard
 
+    def check_before_commit(self) -> None:
+        """Run the reduction's deferred checks. Raises ``UsageError`` if a gradient was not averaged."""
+        self._finish_missed_backward()
+        finished = self._finished_reduction
+        # If only some gradients have changed since the check, another backward pass has missed both hooks.
+        if self._has_two_hooks and isinstance(finished, LocalPass) and finished.may_be_outdated():
+            self._hook_all_and_finish()
+        self._run_deferred_checks()
+        if self._finite is not None:
+            self._finite.check_repair(self._averaged.tensors)
+        self._check_parameters()
+        self._check_ranks()
+
+    def _run_deferred_checks(self) -> None:
+        finished = self._finished_reduction
+        self._finished_reduction = None
+        if finished is not None and finished.step == self._manager.steps_begun():
+            finished.sync_before_commit()
+
     def _check_parameters(self) -> None:
         arrived = self._arrived
         self._arrived = set()
         # A replaced parameter has no hook, so the search for one is needed only if a hook did not fire.
-        if len(arrived) < len(self._averaged.ids) and not (self._may_miss_backward and arrived):
+        expected = 1 if self._has_two_hooks else len(self._averaged.ids)
+        if len(arrived) < expected:
             self._averaged.check_not_replaced(self.module)
 
     def _check_ranks(self) -> None:
@@ -405,75 +457,50 @@ class DistributedDataParallel(internals.GraphSplittingModule):
                 "group_rank=0 and group_world_size=1 to the loader"
             )
 
-    def _prepare_buckets(self) -> None:
-        has_changed = self._averaged.update(self._manager)
-        layout = layout_of(self._averaged.tensors)
-        if has_changed or layout != self._layout:
-            self._layout = layout
-            loop_of(self._manager).device = compute_device(self._averaged.tensors[0])
-            self._buckets = self._new_buckets()
-            self._bucket_slots = {
-                id(parameter): (number, index)
-                for number, bucket in enumerate(self._buckets)
-                for index, parameter in enumerate(bucket.parameters)
-            }
-        for bucket in self._buckets:
-            bucket.begin()
+    def on_commit(self) -> None:
+        """Apply the averaged batch norm statistics. Call this after a step has committed."""
+        if self.has_reduced():
+            self._statistics.apply()
+            if self._order is not None:
+                self._order.commit()
+                self._stale.on_commit(self._averaged.tensors)
+        if self._gave_gradients_to_frozen:
+            for parameter in self._averaged.tensors:
+                if not parameter.requires_grad:
+                    parameter.grad = None
 
-    def _bucket_bytes(self) -> float:
-        if not self._spans_replica:
-            return self._bucket_cap_bytes
-        total_bytes: int = sum(local(tensor).nbytes for tensor in self._averaged.tensors)
-        return min(self._bucket_cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / TARGET_BUCKET_COUNT))
+    # --- a job with one process ---------------------------------------------------------------------
 
-    def _new_buckets(self) -> list[Bucket]:
-        # FSDP delivers the gradients of one unit together, so keep them adjacent.
-        parameters = sorted(self._averaged.tensors, key=lambda parameter: self._units.get(id(parameter), -1))
-        ranks = 1 if self._local_group is None else self._local_group.size()
-        num_extras = num_extras_needed(self._finite, self._order, ranks)
-        buckets = buckets_of(
-            parameters, FIRST_BUCKET_MB * MEBIBYTE, self._bucket_bytes(), self._spans_replica, num_extras
-        )
-        if self._spans_replica:
-            pad(buckets, ranks)
-        return buckets
+    # ``LocalPass`` replaces the reduction, and only checks for NaN. That should happen at the end of the
+    # backward pass, before the script clips. Any hook suffices to notice a pass, so only the first and last
+    # trained parameters get one. (With several trained models, ``prepare`` turns ``overlaps`` off, and all
+    # do.) A pass that reaches neither, such as one through a middle layer alone, is found in
+    # ``optimizer.step()``.
 
-    def _abandon_reduction(self) -> None:
-        self._backward_id = NO_BACKWARD
-        reduction = self._reduction
-        self._reduction = None
-        self._record_muted()
-        if reduction is not None:
-            reduction.abort()
-
-    def _backward_ended(self) -> None:
-        # Each nested (reentrant) backward queues this callback, but it must run only once.
-        if self._backward_id != NO_BACKWARD:
-            self._backward_id = NO_BACKWARD
-            self._finish()
-
-    def _finish(self) -> None:
-        """Complete the reduction of a backward pass, and start the step first if the loop has not."""
-        self._record_muted()
-        if backward_must_start_step(self._manager):
-            begin_step_after_backward(self._manager)
-        reduction: Reduction | LocalPass
-        if self._is_alone:
-            self._run_deferred_checks()
-            self._averaged.update(self._manager)
-            reduction = LocalPass(self._manager, self._averaged.tensors, self._statistics, self._finite)
+    def _finish_missed_backward(self) -> None:
+        """Before an update, check the gradients of a backward pass that has reached no hook."""
+        if not self._has_two_hooks:
+            return
+        if self._manager.is_in_step():
+            is_due = not self.has_reduced()
         else:
-            reduction = self._reduction or self._new_reduction()
-            self._reduction = None
-        if not self.has_reduced():
-            self._stale.drop()
-        reduction.finish()
-        # Tracking stale gradients relies on hooks, which PyTorch's DDP does not fire when it sets gradients.
-        if self._spans_replica and not (self._torch_wrappers or self._is_alone):
-            self._stale.mark(self._averaged.tensors)
-        self._finished_reduction = reduction
-        self._gave_gradients_to_frozen = reduction.is_non_participant
-        self._reduction_finished_step = self._manager.steps_begun()
+            is_due = loop_of(self._manager).models.may_have_run_forward()
+        if is_due and any(parameter.grad is not None for parameter in self.module.parameters()):
+            self._hook_all_and_finish()
+
+    def _hook_all_and_finish(self) -> None:
+        """Check gradients that the few hooks have missed, and hook all parameters from now on."""
+        if not (self._is_accumulating() or (self._manager.is_in_step() and self._manager.errored())):
+            self._has_two_hooks = False
+            self._arrivals.hook(self._averaged.including_frozen())
+            self._finish()
+            self._norms.clear()  # the script may have clipped or unscaled the gradients
+
+    def _on_discard(self) -> None:
+        """In a job with one process, mark a discarded step's new gradients, and watch for their reuse."""
+        if self._is_single_process:
+            self._record_muted()
+            self._arrivals.hook(self._stale.mark(self._averaged.tensors))
 
 
 keep_old_names(__name__)

@@ -20,9 +20,10 @@ from procguard.client.step.replica import Replica
 
 
 class LocalPass:
-    """Takes the place of a ``Reduction`` at the end of a backward pass."""
+    """Has the interface of ``Reduction``, which averages one backward pass in a job with peers."""
 
     is_non_participant = False
+    """The only replica always takes part in the step."""
 
     def __init__(
         self,
@@ -53,8 +54,10 @@ class LocalPass:
             return
         check.begin()
         check.add(self._indices, gradients)
+        # With ``on_nonfinite="exclude"``, a discarded step may have left NaN in the running statistics of
+        # batch norm. Have the commit replace those with the last finite values.
         if check.exclusion_enabled:
-            self._statistics.gather(1.0, repair=True)
+            self._statistics.gather(scale=1.0, repair=True)
         if results := check.results(len(self._parameters), contributes=contributes):
             self._readback = Readback(results)
         if not self._parameters[0].is_cuda:
@@ -64,7 +67,10 @@ class LocalPass:
         """Read the check's results, which may fail the step."""
         unread = self._readback
         self._readback = None
-        if unread is not None and self._check is not None and self._check.on_read(unread.values()):
+        if unread is None or self._check is None:
+            return
+        is_excluded = self._check.on_read(unread.values())
+        if is_excluded:  # no other replica's gradients remain, so the step fails
             self._check.on_all_excluded()
 
     def may_be_outdated(self) -> bool:

@@ -2,6 +2,8 @@
 
 ``GradScaler.step`` sets the attributes ``found_inf`` and ``grad_scale`` on the optimizer during its call, so
 their presence shows that a scaler is in use.
+
+``loop_of(manager)`` is the state shared with the loader and the models. Its ``turns`` lists the optimizers.
 """
 
 from __future__ import annotations
@@ -96,7 +98,7 @@ class Optimizer(torch.optim.Optimizer):
             self._is_initializing = True
             self.optim.step()
             return False
-        # A job with one process hooks few parameters, and may not have noticed the backward pass yet.
+        # A job with one process has gradient hooks on only two parameters, which a pass may have missed.
         loop_of(self.manager).models.before_update()
         if not self.manager.is_in_step():
             raise UsageError(self._no_step_message())

@@ -1,25 +1,26 @@
 """Averages the gradients of one backward pass. All replicas send their buckets in the same order.
 
-The DDP wrapper passes arriving gradients to ``record``, and calls ``ready`` for the *watched* ones, which may
-complete a bucket. Each gradient is multiplied by this replica's weight as it is copied into its bucket, so
-the sum over the replicas is the average. A bucket is sent once it and all earlier ones are complete.
-``finish`` sends the rest, with zeros for missing gradients.
+1. The DDP wrapper passes arriving gradients to ``record``, and calls ``ready`` for the *watched* ones, which
+   may complete a bucket. Each gradient is multiplied by this replica's weight, such as 1/3, as it is copied
+   into its bucket, so the sum over the replicas is the average.
+2. A bucket is sent once it and all earlier ones are complete. ``LaunchOrder`` learns a good order. With
+   several ranks per replica, ``RankExchange`` also sums the bucket among them.
+3. ``finish`` sends the rest, with zeros for missing gradients, and waits. It then reads the *extras*, a few
+   numbers at the end of each bucket that were summed along with the gradients.
 
-In this module, ``number`` is a bucket's index, and ``index`` is a parameter's index within its bucket.
+Meanwhile, ``FiniteCheck`` looks for NaN. Suppose that one replica of three has some. It normally finds out
+after buckets have been sent, so the step is discarded. The retry checks ``BEFORE_FIRST_BUCKET``. That replica
+is then *excluded*: it sends zeros, and a flag in the extras, from which all replicas know to multiply the sum
+by 3/2.
 
-``FiniteCheck`` (in ``nonfinite``) looks for NaN and infinite gradients. When it *defers* the all-reduce, as
-in a retry, no bucket is sent before the pass ends, so that this replica can still send zeros. In contrast, to
-*postpone* is to read the check's results from the GPU only just before the commit.
-
-The check can *exclude* a replica, which then sends zeros, so all replicas must rescale the sum. With several
-ranks per replica, ``RankExchange`` reduce-scatters each bucket among them, averages each rank's shard across
-the replicas, and gathers the shards again. The *statistics* are the running means and variances of batch
-norm.
+In this module, ``number`` is a bucket's index, and ``index`` is a parameter's index within its bucket. The
+*statistics* are the running means and variances of batch norm, which are averaged too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
+from enum import Enum, auto
 from functools import partial
 from itertools import accumulate
 from typing import Any
@@ -40,10 +41,21 @@ from procguard.errors import CollectiveError, ProcGuardError, UsageError, withou
 
 POSITION = 0
 FLAGS = 1
-"""Offsets into the *extras* at the end of each bucket, which are summed along with the gradients.
+"""Offsets into a bucket's extras: ``[position | excluded, needs repair, one "finite" flag per rank]``.
 
-``POSITION`` is how late the bucket became ready, for ``LaunchOrder``. The flags are those of ``FiniteCheck``.
+The position is how late the bucket became ready, for ``LaunchOrder``. The flags are those of ``FiniteCheck``.
 """
+
+
+class _CheckTime(Enum):
+    """When the host reads whether this replica's gradients are finite."""
+
+    BEFORE_FIRST_BUCKET = auto()
+    """In a retry, or after an exclusion. Nothing is sent during the pass, so zeros can still be sent."""
+    BEFORE_LAST_BUCKET = auto()
+    """The usual time on a CPU. Without a barrier, the peers could commit once they have that bucket."""
+    WITH_EXTRAS = auto()
+    """The usual time on a GPU. That is normally just before the commit, so ``backward`` needs no sync."""
 
 
 class Reduction:
@@ -65,6 +77,7 @@ class Reduction:
         ranks = 1 if local_group is None else local_group.size()
         device = local(buckets[0].parameters[0]).device
         self._exchange = RankExchange(local_group, device, manager.waiting_for_peers) if ranks > 1 else None
+
         self._missing = [set(range(len(bucket.parameters))) for bucket in buckets]
         self._uncopied: list[list[int]] = [[] for _ in buckets]
         # ``last`` has the gradients that are likely to complete the bucket. ``large`` has the large CPU
@@ -75,30 +88,37 @@ class Reduction:
         self._first_indices = list(accumulate(map(len, self._missing), initial=0))
         self._positions: dict[int, int] = {}
         """Maps a bucket's index to the number of buckets that became ready before it."""
-        self._started = 0
+        self._num_sent = 0
         self._works: list[Any] = []
         self._stream: Any = None
         self._has_failed = False
+
         self.step = manager.steps_begun()
         self.is_non_participant = False
         """Whether this replica contributes no gradients, for example while it loads a peer's state."""
         self._quorum_id = 0
         self._order = order
-        self._scale = self._replica_weight() / ranks
+        replica_weight = self._await_quorum()
+        self._scale = replica_weight / ranks
         # Until an order has been learned, send the buckets by index, and measure when each becomes ready.
         learned = None if order is None else order.begin(self._quorum_id, len(buckets))
         self._bucket_order = learned or list(range(len(buckets)))
         self._measures_order = order is not None and learned is None and len(buckets) > 1
+
         self._statistics = statistics
         self._check = check
         if check is not None:
             check.begin()
-        self._waits_for_backward = check is not None and check.defers_allreduce
-        self._can_postpone_sync = device.type == "cuda" and getattr(manager, "confirms_steps", False)
+        self._can_sync_at_commit = device.type == "cuda" and getattr(manager, "confirms_steps", False)
         """The GPU-to-host sync may reveal an error, so it can wait only if a barrier precedes each commit."""
-        self._postpones_finite_check = self._can_postpone_sync and not self._waits_for_backward
+        if check is not None and check.defers_allreduce:
+            self._check_time = _CheckTime.BEFORE_FIRST_BUCKET
+        elif self._can_sync_at_commit:
+            self._check_time = _CheckTime.WITH_EXTRAS
+        else:
+            self._check_time = _CheckTime.BEFORE_LAST_BUCKET
         self._pending_readback: Readback | None = None
-        if not self._waits_for_backward:
+        if self._check_time is not _CheckTime.BEFORE_FIRST_BUCKET:
             self._reduce_statistics()
 
     def watched(self) -> list[int]:
@@ -140,8 +160,9 @@ class Reduction:
             self._copy_to_bucket(number)
         if self._exchange is not None:
             self._exchange.poll()
-        while not self._waits_for_backward and self._started < len(self._bucket_order):
-            if self._missing[self._bucket_order[self._started]]:
+        may_send = self._check_time is not _CheckTime.BEFORE_FIRST_BUCKET
+        while may_send and self._num_sent < len(self._bucket_order):
+            if self._missing[self._bucket_order[self._num_sent]]:
                 break
             self._start_next()
         if not watched.isdisjoint(missing):
@@ -167,10 +188,10 @@ class Reduction:
                 self._uncopied[number] += missing
                 missing.clear()
                 self._copy_to_bucket(number)
-        if self._waits_for_backward:
-            self._handle_nonfinite()
+        if self._check_time is _CheckTime.BEFORE_FIRST_BUCKET:
+            self._zero_if_excluded()
             self._reduce_statistics()
-        while self._started < len(self._bucket_order):
+        while self._num_sent < len(self._bucket_order):
             self._start_next()
         if self._exchange is not None:
             self._exchange.finish()
@@ -185,16 +206,16 @@ class Reduction:
         unread = self._pending_readback
         self._pending_readback = None
         if unread is not None and self._manager.errored() is None:  # a sync could hang after a failure
-            self._apply_extras(unread.values(), is_late=True)
+            self._apply_extras(unread.values(), gradients_in_use=True)
 
     def abort(self) -> None:
         """Abandon the started all-reduces, and replace the memory that they may still write to."""
         error = RuntimeError("a backward pass was not finished")
         for work in self._works:
             work.give_up(error)
-        if self._started and self.step == self._manager.steps_begun():
+        if self._num_sent and self.step == self._manager.steps_begun():
             self.fail(error)  # another backward pass would send the started buckets twice
-        for number in self._bucket_order[: self._started]:
+        for number in self._bucket_order[: self._num_sent]:
             if (bucket := self._buckets[number]).flat is not None:
                 bucket.discard_buffer(bucket.flat)
 
@@ -206,8 +227,8 @@ class Reduction:
         """Discard the step so that it is retried, without marking this replica or its batch as faulty."""
         self.fail(CollectiveError(reason, self._quorum_id))
 
-    def _replica_weight(self) -> float:
-        """Wait for the quorum, and return the factor for this replica's gradients."""
+    def _await_quorum(self) -> float:
+        """Set ``is_non_participant`` and ``_quorum_id``, and return this replica's weight in the average."""
         try:
             self.is_non_participant = not self._manager.is_participating()
             if hasattr(self._manager, "quorum_id"):
@@ -239,11 +260,13 @@ class Reduction:
         contributes = bool(self._scale) and not self.is_non_participant
         return check.results(self._first_indices[-1], contributes=contributes)
 
-    def _handle_nonfinite(self) -> None:
+    def _zero_if_excluded(self) -> None:
         """Read the check's results now, and zero all buckets if this replica is excluded."""
         if self._check is None:
             return
-        if self._check.on_read({key: tensor.tolist() for key, tensor in self._results(self._check).items()}):
+        on_host = {key: tensor.tolist() for key, tensor in self._results(self._check).items()}
+        is_excluded = self._check.on_read(on_host)
+        if is_excluded:
             self._scale = 0.0
             for bucket in self._buckets:
                 indices = range(len(bucket.parameters))
@@ -258,15 +281,15 @@ class Reduction:
 
     def _start_next(self) -> None:
         """Start the all-reduce of the next bucket. The last one also carries the check's flags."""
-        number = self._bucket_order[self._started]
-        self._started += 1
+        number = self._bucket_order[self._num_sent]
+        self._num_sent += 1
         extras = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
-        if self._started == len(self._bucket_order):
-            if not (self._waits_for_backward or self._postpones_finite_check):
-                # Check for non-finite gradients now, because peers can commit once the last bucket is sent.
-                self._handle_nonfinite()
+        if self._num_sent == len(self._bucket_order):
+            if self._check_time is _CheckTime.BEFORE_LAST_BUCKET:
+                self._zero_if_excluded()
             if self._check is not None and self._check.exclusion_enabled:
-                flags = self._check.flags(self._rank, is_checked=not self._postpones_finite_check)
+                is_checked = self._check_time is not _CheckTime.WITH_EXTRAS
+                flags = self._check.flags(self._rank, is_checked=is_checked)
                 extras |= {FLAGS + index: value for index, value in flags.items()}
         bucket = self._buckets[number]
         flat = bucket.tensor_to_reduce(extras)
@@ -291,37 +314,47 @@ class Reduction:
         return work
 
     def _read_extras(self) -> None:
-        """Copy the summed extras to the host, and wait for them now unless that can be postponed."""
+        """Copy what ``_apply_extras`` needs to the host. Wait for it now, or else before the commit.
+
+        One transfer carries whichever of these apply::
+
+            "uses", number   for each parameter of that bucket, how many ranks had a gradient
+            "positions"      how late each bucket became ready, while the order is being measured
+            "flags"          the check's flags, if ``on_nonfinite="exclude"``
+            "summaries"      this rank's own ``check.results``, which show a NaN
+        """
         check = self._check
-        results = self._results(check) if check is not None and self._postpones_finite_check else {}
+        includes_check = self._check_time is _CheckTime.WITH_EXTRAS
+        results = self._results(check) if check is not None and includes_check else {}
         if any(bucket.flat is None for bucket in self._buckets):
             return  # a bucket's reduction was aborted, so the step has failed
         wanted: dict[Hashable, torch.Tensor] = {}
         contributed = not self.is_non_participant
         for number, bucket in enumerate(self._buckets):
-            # In a warm-up step, every parameter looks unused, but the training loop still expects gradients.
+            # In a joining replica's warm-up step (its *rehearsal*), every parameter looks unused, but the
+            # training loop still expects gradients.
             if bucket.may_have_unused(contributed=contributed) and not self._manager.is_rehearsing():
                 # A parameter that no replica has used gets ``grad=None`` instead of zeros.
                 wanted["uses", number] = bucket.use_counts()
         expects_exclusion = check is not None and check.expects_exclusion
         # Dropping unused gradients and rescaling after an exclusion must precede the script's use of them.
-        is_urgent = bool(wanted) or not self._can_postpone_sync or expects_exclusion
+        must_read_now = bool(wanted) or not self._can_sync_at_commit or expects_exclusion
         if self._measures_order:
             positions = [bucket.extras()[POSITION].real.float() for bucket in self._buckets]
             wanted["positions"] = torch.stack(positions)
         if check is not None and check.exclusion_enabled:
             wanted["flags"] = self._buckets[self._bucket_order[-1]].extras()[FLAGS:]
-        if check is not None and self._postpones_finite_check and not results:
+        if check is not None and includes_check and not results:
             # This replica had no samples, so there is no result to wait for.
-            check.decide_exclusion(None)
+            check.decide_exclusion(are_finite=None)
         wanted.update(results.items())
-        if wanted and is_urgent:
-            self._apply_extras(Readback(wanted).values(), is_late=False)
+        if wanted and must_read_now:
+            self._apply_extras(Readback(wanted).values(), gradients_in_use=False)
         elif wanted:
             self._pending_readback = Readback(wanted)
 
-    def _apply_extras(self, extras: dict[Hashable, list[float]], *, is_late: bool) -> None:
-        """Act on the summed extras. ``is_late`` means that the script already has the gradients."""
+    def _apply_extras(self, extras: dict[Hashable, list[float]], *, gradients_in_use: bool) -> None:
+        """Act on the values of ``_read_extras``. ``gradients_in_use`` means that ``backward`` has ended."""
         if self._check is not None and "summaries" in extras:
             self._check.on_read(extras)
         if self._has_failed or self._manager.errored() is not None:
@@ -330,7 +363,9 @@ class Reduction:
             self._order.propose(self._quorum_id, extras["positions"])
         correction = 1.0
         if self._check is not None and "flags" in extras:
-            correction = self._check.rescale_factor(extras["flags"], self._rank, gradients_in_use=is_late)
+            correction = self._check.rescale_factor(
+                extras["flags"], self._rank, gradients_in_use=gradients_in_use
+            )
         if correction != 1:
             self._statistics.rescale(correction)
         for number, bucket in enumerate(self._buckets):
