@@ -1,19 +1,19 @@
 """Keeps a script's training loop at the job's position, on behalf of ``TrainingManager``.
 
-A restarted script runs from its first line, although the job is at a later step. With ``manager.steps()`` or
-``loader.epochs()``, the loop simply starts there. A script that counts epochs from 0 instead gets an empty
-*pass* over the loader for each completed epoch. ``Position`` holds that state, and ``Guesses`` decides how
-the script counts. The driver connects both to the Manager, and ends the loop if a peer has finished.
+A restarted script runs from its first line. If the job has completed three epochs, what happens depends on
+how the script counts (its ``Counting``)::
 
-The values of ``Counting`` are ``FROM_ZERO`` for a script that needs empty passes, ``FROM_JOB`` for one that
-starts at the job's epoch on its own, and ``MANAGED`` for ``loader.epochs()``. The ``on_...`` methods of
-``Guesses`` that are called here only warn of code that a restart would run differently. ``manager.resumed``
-exists from a resume until the first step ends, and undoes what the script's repeated code does to the state.
+    for epoch in loader.epochs(10):          # MANAGED: starts at 3. manager.steps() is similar
+    for epoch in range(loader.epoch, 10):    # FROM_JOB: starts at 3 on its own
+    for epoch in range(10):                  # FROM_ZERO: needs three empty passes
 
-A *peek* is a batch that the script fetches only to inspect it. ``manager.loop_state`` holds the schedulers
-and scalers that the script steps itself. ``position.is_managed`` means that the script counts with
-``steps()`` or ``epochs()``, so that ProcGuard can end its loop. ``distrust_state`` forces a heal in the next
-step.
+A *pass* is one ``for batch in loader``. The loader calls ``skip_pass`` before each. The first call determines
+the counting, if necessary with ``Guesses``, and ``Position`` then counts down the empty passes. The script's
+code around them, such as ``scheduler.step()``, still runs, so its effects are undone.
+
+The driver also ends a managed loop when a peer has finished training, and rolls back discarded steps.
+
+Every ``epoch`` here is the job's. The ``on_...`` methods of ``Guesses`` that are called here only warn.
 """
 
 from __future__ import annotations
@@ -114,6 +114,7 @@ class LoopDriver:
 
     @property
     def ends_with_peer(self) -> bool:
+        """Whether a peer has finished at this step, and the loop is one that ProcGuard can end."""
         return self._position.is_managed and self._position.peer_has_finished(self._committed_step())
 
     @property
@@ -121,7 +122,10 @@ class LoopDriver:
         return bool(self._manager.has_peers or self._manager.has_checkpoints)
 
     def must_end(self) -> bool:
-        """Return whether a stop request or a finished peer ends the loop. A stop may exit the process."""
+        """Return whether a stop request or a finished peer ends the loop. A stop may exit the process.
+
+        ``manager.loop_must_end()`` forwards to this method.
+        """
         self._manager.exit_if_stopped()
         if self.ends_with_peer and not self._has_reported_end:
             self._has_reported_end = True
@@ -132,15 +136,38 @@ class LoopDriver:
             )
         return bool(self.ends_with_peer or self._manager.should_stop())
 
-    def may_have_counter(self, epoch: int) -> bool:
-        parts = self._manager.script_parts().values()
-        return epoch > 0 and may_be_epoch_counter([part.save() for part in parts], epoch)
-
     def peer_has_finished(self, wait_s: float) -> bool:
         with self._peer_finished:
             return self._peer_finished.wait_for(
                 lambda: self._position.peer_has_finished(self._committed_step()), wait_s
             )
+
+    # --- empty passes -------------------------------------------------------------------------------
+
+    def skip_pass(self, epoch: int, requested: int | None) -> bool:
+        """Before a loop over the loader, return whether it is empty. ``requested`` is from ``set_epoch``."""
+        calls_set_epoch = requested is not None
+        if self._position.counting is Counting.UNKNOWN:
+            counting = self._find_counting(epoch, calls_set_epoch=calls_set_epoch)
+            self._position.assume(counting, epoch)
+            if counting is Counting.FROM_ZERO:
+                self._on_count_from_zero(epoch)
+        else:
+            self._warn_if_restart_would_differ(epoch, calls_set_epoch=calls_set_epoch)
+        skips = self._position.skip_pass(epoch, self._committed_step(), requested)
+        if skips:
+            self._undo_code_around_empty_pass()
+        return skips
+
+    def _find_counting(self, epoch: int, *, calls_set_epoch: bool) -> Counting:
+        if self._position.uses_steps:
+            return Counting.FROM_JOB
+        skipped = self.epochs_skipped(epoch)
+        if epoch > 0 and skipped == epoch:  # the loop's variable has started at the job's epoch
+            return Counting.FROM_JOB
+        is_at_loop_start = skipped == 0
+        has_counter = partial(self.may_have_counter, epoch)
+        return self._guesses.counting(has_counter, is_told=calls_set_epoch, is_seen=is_at_loop_start)
 
     def epochs_skipped(self, epoch: int) -> int | None:
         """At the first pass, return how many epochs the script's loop has skipped, if its variable tells."""
@@ -152,43 +179,40 @@ class LoopDriver:
             state.loop_start = start
         return None if state.loop_start is None else start.epochs_skipped(LoopStart(*state.loop_start), epoch)
 
-    def skip_pass(self, epoch: int, requested: int | None) -> bool:
-        """Before a loop over the loader, return whether it is empty. ``requested`` is from ``set_epoch``."""
-        manager = self._manager
+    def may_have_counter(self, epoch: int) -> bool:
+        """Return whether the script's registered state has an integer that may be its own epoch counter."""
+        parts = self._manager.script_parts().values()
+        return epoch > 0 and may_be_epoch_counter([part.save() for part in parts], epoch)
+
+    def _on_count_from_zero(self, epoch: int) -> None:
+        if self._manager.resumed is not None:
+            self._manager.resumed.on_loop_restarted()
+        if epoch:
+            _log.warning(
+                "The job has completed %d epochs, so the first %d passes over the loader are empty. To "
+                "skip them, write: for epoch in loader.epochs(n)",
+                epoch,
+                epoch,
+            )
+
+    def _warn_if_restart_would_differ(self, epoch: int, *, calls_set_epoch: bool) -> None:
         position = self._position
-        has_counter = partial(self.may_have_counter, epoch)
-        if position.counting is Counting.UNKNOWN:
-            counting = Counting.FROM_JOB
-            skipped = None if position.uses_steps else self.epochs_skipped(epoch)
-            # No guess is needed if the loop has skipped exactly the completed epochs. A ``skipped`` of 0
-            # shows that the loop is at its beginning, and None that its variable does not tell.
-            if not (position.uses_steps or 0 < epoch == skipped):
-                is_told = requested is not None
-                counting = self._guesses.counting(has_counter, is_told=is_told, is_seen=skipped == 0)
-            position.assume(counting, epoch)
-            if counting is Counting.FROM_ZERO and manager.resumed is not None:
-                manager.resumed.on_loop_restarted()
-            if counting is Counting.FROM_ZERO and epoch:
-                _log.warning(
-                    "The job has completed %d epochs, so the first %d passes over the loader are empty. To "
-                    "skip them, write: for epoch in loader.epochs(n)",
-                    epoch,
-                    epoch,
-                )
-        elif position.counting is Counting.FROM_ZERO and requested is None and position.commits:
-            # Warn if the state now seems to hold an epoch counter, which would change a restart's guess.
-            self._guesses.review(has_counter)
+        if position.counting is Counting.FROM_ZERO and not calls_set_epoch and position.commits:
+            # If the state now seems to hold an epoch counter, a restart would guess ``FROM_JOB``.
+            self._guesses.review(partial(self.may_have_counter, epoch))
         elif position.is_past_own_epoch(epoch) and self.can_restart:
             # One iteration of ``loader.epochs()`` reads the loader again, after it has completed its epoch.
             self._guesses.on_second_pass()
-        skips = position.skip_pass(epoch, self._committed_step(), requested)
-        if skips and manager.resumed is not None:
+
+    def _undo_code_around_empty_pass(self) -> None:
+        """Keep code such as ``scheduler.step()`` from applying twice for a completed epoch."""
+        manager = self._manager
+        if manager.resumed is not None:  # the state is from a checkpoint, and no step has ended since
             manager.resumed.on_epoch_skipped()
-        elif skips and manager.steps_begun() and not manager.is_rehearsing():
-            # Code such as ``scheduler.step()`` also runs after an empty pass. The Manager undoes its changes
-            # only until the first step starts, and a peek starts one.
+        elif manager.steps_begun() and not manager.is_rehearsing():
+            # The Manager reloads a peer's state after the setup, and after its warm-up step (the rehearsal).
+            # But a real step has begun, if only through ``next(iter(loader))``, so fetch the state again.
             manager.distrust_state()
-        return skips
 
     # --- the Manager's events -----------------------------------------------------------------------
 
@@ -209,14 +233,16 @@ class LoopDriver:
             self._manager.loop_state.before_step()
 
     def before_commit(self) -> None:
+        """Stop undoing repeated setup code, and discard a step that a finished peer has never taken."""
         self._manager.resumed = None
         if self.ends_with_peer:
             self._manager.abandon_step()
 
     def on_step_ended(self, *, committed: bool) -> None:
-        # ``on_commit`` returns True if empty passes could not bring a restarted script back to this step.
-        if committed and self._position.on_commit():
+        has_irregular_passes = committed and self._position.on_commit()
+        if has_irregular_passes:
             self._guesses.on_irregular_passes()
+        # Only ``prepare()`` sets ``loop_state``, so the warning below never concerns a framework's loop.
         if self._manager.loop_state is not None:
             self._manager.loop_state.step_ended(committed=committed)
             is_first = committed and self._position.commits == 1

@@ -2,6 +2,9 @@
 
 Each wrapper adds itself, with its ``GradientNorms``. The references are weak, so a script can drop a model.
 This module also detects a forward pass between two steps, which a heal would make stale.
+
+``optimizer.step()`` calls ``before_update`` and ``on_step_ended``, and only then tries to commit. The Manager
+runs ``_check``, and either ``on_commit`` or ``on_discard`` follows.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ class Models:
         self._norms: list[ref[Any]] = []
         self._is_registered = False
         self.last_step_committed = False
-        self._after_step = threading.local()  # like autograd's counter
+        self._after_step = threading.local()
+        """``nodes`` is how many graph nodes autograd had created by the last step. It counts per thread."""
 
     def add(self, manager: Any, model: Any, norms: Any) -> None:
         """Register a wrapper. A replica that heals also loads the wrapper's ``requires_grad`` flags."""
@@ -33,9 +37,10 @@ class Models:
                 manager.check_before_commit(self._check)
         self._wrappers = [*map(ref, _alive(self._wrappers)), ref(model)]
         self._norms = [*map(ref, _alive(self._norms)), ref(norms)]
-        self.on_step_ended()
+        self.on_step_ended()  # what autograd has recorded during the setup is not a forward pass
 
     def on_step_ended(self) -> None:
+        """Start looking for the next forward pass. The step counts as discarded until ``on_commit``."""
         self._after_step.nodes = internals.autograd_nodes_created()
         self.last_step_committed = False
 
@@ -49,11 +54,16 @@ class Models:
             model._on_discard()
 
     def before_update(self) -> None:
+        """In a job with one process, check a backward pass that has reached none of the hooked parameters."""
         for model in _alive(self._wrappers):
             model._finish_missed_backward()
 
     def await_repair(self) -> bool:
-        """Return whether a framework must run the script's gradient hooks before the commit. Collective."""
+        """Return whether NaN gradients will fail the step unless the script replaces them. Collective.
+
+        The script may do that in a hook such as Lightning's ``on_before_optimizer_step``, which the
+        framework's adapter must then run before the commit instead of after it.
+        """
         return any(model._awaits_repair() for model in _alive(self._wrappers))
 
     def not_averaged(self, parameters: list[Any]) -> list[Any]:
@@ -70,6 +80,7 @@ class Models:
         return bool(_alive(self._wrappers)) and internals.autograd_nodes_created() != before
 
     def are_saved_for_backward(self) -> bool:
+        """Return whether autograd holds any weights for a backward pass, which a heal would break."""
         parameters = (parameter for model in _alive(self._wrappers) for parameter in model.parameters())
         return any(map(internals.is_saved_for_backward, parameters))
 

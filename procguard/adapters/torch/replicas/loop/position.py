@@ -1,12 +1,22 @@
 """The loop state machine: keeps a script's loops at the job's position, also after a restart or a heal.
 
-It does no I/O. Its callers report events and carry out the returned effects. A *pass* is one iteration over
-the loader, and has these events::
+It does no I/O. ``EpochPasses`` and ``LoopDriver`` report events, and carry out the returned effects. A *pass*
+is one iteration over the loader. Suppose that this script restarts while its peers are in epoch 3::
 
-    assume -> skip_pass -> begin_pass -> (on_batch -> on_commit -> after_batch)* -> end_pass
+    for epoch in range(10):
+        for batch in loader: ...
+        scheduler.step()
 
-A script that counts epochs from 0 after a restart gets an empty pass for each epoch that it has missed.
-A *peek* is a batch that the script fetched only to inspect it.
+1. ``assume(FROM_ZERO, 3)`` notes three missed epochs, so ``skip_pass`` makes three passes empty.
+2. ``begin_pass(3)`` starts a real one. Its first step is a local warm-up, during which the peers keep
+   training. They may leave epoch 3, so ``on_batch`` has the replica *abstain* from the average.
+3. The next fetch joins the peers and *heals*: it loads their state, which is by now in epoch 5. The pass is
+   *overtaken*. The step commits without this replica's gradients.
+4. ``after_batch`` ends the abstention. It also requests another heal, because the script is about to call
+   ``scheduler.step()`` for epochs that the loaded state already includes.
+5. ``end_pass`` counts epoch 4 as missed. After one more empty pass, the script is in epoch 5 too.
+
+Every ``epoch`` argument is the job's epoch. Only ``Pass.epoch`` is the script's.
 """
 
 from __future__ import annotations
@@ -38,7 +48,8 @@ class LoopStart(NamedTuple):
     def epochs_skipped(self, first: LoopStart, epoch: int) -> int | None:
         """Return how many of the job's ``epoch`` epochs the loop skips, compared with the ``first`` run.
 
-        Returns None if the values do not tell. A lower bound may be the number of epochs that remain.
+        After three epochs, that is 0 for ``range(10)``, and 3 for ``range(loader.epoch, 10)``. It is None if
+        the values do not tell, as for ``range(remaining)``, whose bound has shrunk.
         """
         skipped = self.value - first.value
         return skipped if 0 <= skipped <= epoch and self.bound >= first.bound else None
@@ -48,7 +59,9 @@ class Role(Enum):
     """This replica's part in a step."""
 
     PARTICIPANT = auto()
+    """Its gradients are part of the average."""
     SPARE = auto()
+    """It is in the quorum, but its gradients are left out, for example because it abstains."""
     REHEARSAL = auto()
     """The replica warms up, and its step never commits."""
     UNMANAGED = auto()
@@ -61,7 +74,7 @@ class Effect(Enum):
     ABSTAIN = auto()
     """Leave this replica's gradients out of the average, if enough other replicas contribute."""
     CONTRIBUTE = auto()
-    """End ``ABSTAIN``."""
+    """Stop abstaining, from the next step on."""
     HEAL_AGAIN = auto()
     """Discard this step, and heal in the next one."""
     DISTRUST_STATE = auto()
@@ -84,6 +97,7 @@ class Pass:
     is_loop: bool
     """False if the script may want only one batch, as in ``next(iter(loader))``."""
     commits_at_start: int
+    """``Position.commits`` when the pass began. A higher count shows that the pass has trained."""
     commits_at_last_batch: int = -1
     """``Position.commits`` at the latest fetch. A higher count shows that the batch's step has committed."""
     abstains: bool = False
@@ -99,7 +113,7 @@ class _EpochStart(NamedTuple):
 
 
 class _Peek(NamedTuple):
-    """A batch that may have been a peek."""
+    """A batch that the script may have fetched only to inspect it."""
 
     attempt: int
     in_pass: Pass
@@ -134,10 +148,8 @@ class Position:
         self._attempt_of_batch: int | None = None
         self._peek: _Peek | None = None
         self._late_heal: object = None
-        self._serving: Pass | None = None
-        """The pass that fetched the latest batch."""
-        self._trained: Pass | None = None
-        """The pass that was serving at the latest commit."""
+        self._pass_of_last_batch: Pass | None = None
+        self._pass_of_last_commit: Pass | None = None
 
     # --- queries ------------------------------------------------------------------------------------
 
@@ -175,58 +187,14 @@ class Position:
     def _is_behind(self) -> bool:
         return self._missed_epochs > 0 and self.counting is not Counting.MANAGED
 
-    # --- steps --------------------------------------------------------------------------------------
-
-    def begin_steps(self) -> None:
-        self.uses_steps = True
-
-    def begin_iteration(self) -> None:
-        self.is_in_iteration = True
-
-    def end_iteration(self) -> None:
-        self.is_in_iteration = False
-
-    def on_step_for_batch(self, attempt: int) -> None:
-        self._attempt_of_batch = attempt
-
-    def on_zero_grad(self) -> int | None:
-        """Return the attempt that a fetch has started since the last call. ``zero_grad`` belongs to it."""
-        attempt = self._attempt_of_batch
-        self._attempt_of_batch = None
-        return attempt
-
-    def on_step_deferred(self) -> None:
-        self.has_deferred = True
-
-    def on_late_heal(self, step: int, members: object) -> bool:
-        """Return whether a heal after the forward pass has changed the weights.
-
-        ``init_sync`` loads the same state in each attempt at step 0, which must be able to commit.
-        """
-        last = self._late_heal
-        self._late_heal = (step, members)
-        return last != self._late_heal
-
-    def on_commit(self) -> bool:
-        """Return whether this commit shows that empty passes could not bring the script back to this step."""
-        self.commits += 1
-        last = self._trained
-        self._trained = self._serving
-        if last is None or self._serving is None or last is self._serving:
-            return False
-        needs_empty_passes = not self.is_managed and self.counting is not Counting.FROM_JOB
-        # An empty pass stands for one whole epoch. That fails if the previous pass was a lone ``next()``, or
-        # ended within the epoch that this pass continues.
-        return needs_empty_passes and (not last.is_loop or last.epoch == self._serving.epoch)
-
-    def on_peer_finished(self, step: int) -> None:
-        """Record that a peer has finished training at ``step``. Runs on the failure-handling thread."""
-        self._peer_finished_at = step
-
     # --- epochs -------------------------------------------------------------------------------------
 
     def assume(self, counting: Counting, epoch: int) -> None:
-        """Record how the script counts. ``epoch`` is the job's, as in the methods below."""
+        """Record how the script counts, and that it has missed the job's completed epochs.
+
+        They are recorded even for ``FROM_JOB``, which may be a wrong guess. ``skip_pass`` then uses them only
+        on evidence: ``set_epoch`` names a completed epoch, or the peers have finished training.
+        """
         self.counting = counting
         self._missed_epochs = epoch
 
@@ -253,7 +221,7 @@ class Position:
 
     def on_batch(self, current: Pass, epoch: int, step: int, role: Role) -> Effects:
         """Handle a fetch, which may have healed into a later epoch. ``ABANDON`` also ends the pass."""
-        self._serving = current
+        self._pass_of_last_batch = current
         self._peek = None
         if role is Role.UNMANAGED:
             current.epoch = epoch
@@ -265,24 +233,30 @@ class Position:
             current.abstains = True
             return (Effect.ABSTAIN,)
         if current.is_overtaken and role is Role.PARTICIPANT:
-            current.abstains = False
-            can_catch_up = self.counting in (Counting.MANAGED, Counting.FROM_ZERO)
-            # The script's code for the new epoch has not run, so this step must not commit. The pass ends,
-            # and a second heal undoes what the code between the epochs does to the state.
-            if can_catch_up or self.commits > current.commits_at_start:
-                return Effect.CONTRIBUTE, Effect.HEAL_AGAIN
-            # This script need not tolerate an epoch without training, so the pass moves to the job's epoch.
-            self._missed_epochs += epoch - current.epoch
-            current.epoch = epoch
-            current.is_overtaken = False
-            return (Effect.CONTRIBUTE,)
+            return self._on_overtaken_participant(current, epoch)
         if self.may_be_surplus(current) and self.peer_has_finished(step):
             return (Effect.ABANDON,)
         return ()
 
+    def _on_overtaken_participant(self, current: Pass, job_epoch: int) -> Effects:
+        """Handle a step that would use this replica's gradients, although its script is in an old epoch."""
+        current.abstains = False
+        tolerates_empty_pass = self.counting in (Counting.MANAGED, Counting.FROM_ZERO)
+        has_trained_in_pass = self.commits > current.commits_at_start
+        if tolerates_empty_pass or has_trained_in_pass:
+            # The script's code for the new epoch has not run, so this step must not commit. The pass ends,
+            # and a second heal undoes what the code between the epochs does to the state.
+            return Effect.CONTRIBUTE, Effect.HEAL_AGAIN
+        # This script may fail after a pass without training, so the pass moves to the job's epoch.
+        self._missed_epochs += job_epoch - current.epoch
+        current.epoch = job_epoch
+        current.is_overtaken = False
+        return (Effect.CONTRIBUTE,)
+
     def after_batch(self, current: Pass) -> Effects:
         """Stop abstaining if the batch's step has committed."""
-        if not (current.abstains and self.commits > current.commits_at_last_batch):
+        has_committed = self.commits > current.commits_at_last_batch
+        if not (current.abstains and has_committed):
             return ()
         current.abstains = False
         # The script's code at the end of an epoch that the peers have left could make the state diverge.
@@ -294,16 +268,73 @@ class Position:
         ``epoch`` is None if the script left the pass early.
         """
         self._open_loops -= 1
-        # If the last batch did not commit, only a heal can have advanced the epoch. The pass itself accounts
-        # for one epoch.
-        if epoch is not None and (current.is_overtaken or self.commits == current.commits_at_last_batch):
-            self._missed_epochs += max(0, epoch - current.epoch - 1)
-        return self.after_batch(current) or ((Effect.CONTRIBUTE,) if current.abstains else ())
+        # If the last batch did not commit, only a heal can have advanced the epoch.
+        was_ended_by_heal = current.is_overtaken or self.commits == current.commits_at_last_batch
+        if epoch is not None and was_ended_by_heal:
+            scripts_next_epoch = current.epoch + 1
+            self._missed_epochs += max(0, epoch - scripts_next_epoch)
+        if effects := self.after_batch(current):
+            return effects
+        return (Effect.CONTRIBUTE,) if current.abstains else ()
+
+    # --- steps --------------------------------------------------------------------------------------
+
+    def begin_steps(self) -> None:
+        self.uses_steps = True
+
+    def begin_iteration(self) -> None:
+        self.is_in_iteration = True
+
+    def end_iteration(self) -> None:
+        self.is_in_iteration = False
+
+    def on_step_for_batch(self, attempt: int) -> None:
+        """Record that a step was started ahead of ``zero_grad``, which must then not start another."""
+        self._attempt_of_batch = attempt
+
+    def on_zero_grad(self) -> int | None:
+        """Return and forget the attempt that ``on_step_for_batch`` has recorded, if any."""
+        attempt = self._attempt_of_batch
+        self._attempt_of_batch = None
+        return attempt
+
+    def on_step_deferred(self) -> None:
+        self.has_deferred = True
+
+    def on_late_heal(self, step: int, members: object) -> bool:
+        """Record a heal that came after the forward pass, and return whether it has changed the weights.
+
+        It has not if the previous one was at the same step, with the same quorum ``members``. That happens at
+        step 0, where every attempt copies one replica's initial weights, and one must be able to commit.
+        """
+        last = self._late_heal
+        self._late_heal = (step, members)
+        return last != self._late_heal
+
+    def on_commit(self) -> bool:
+        """Count a commit. Return True, for a warning, if empty passes could not lead a restart here."""
+        self.commits += 1
+        last = self._pass_of_last_commit
+        self._pass_of_last_commit = self._pass_of_last_batch
+        if last is None or self._pass_of_last_batch is None or last is self._pass_of_last_batch:
+            return False
+        needs_empty_passes = not self.is_managed and self.counting is not Counting.FROM_JOB
+        # An empty pass stands for one whole epoch. That fails if the previous pass was a lone ``next()``, or
+        # ended within the epoch that this pass continues.
+        return needs_empty_passes and (not last.is_loop or last.epoch == self._pass_of_last_batch.epoch)
+
+    def on_peer_finished(self, step: int) -> None:
+        """Record that a peer has finished training at ``step``. Runs on the failure-handling thread."""
+        self._peer_finished_at = step
 
     # --- peeks --------------------------------------------------------------------------------------
 
     def on_possible_peek(self, current: Pass, attempt: int, *, by_next: bool) -> None:
-        """Handle a batch that ``next()`` fetched, or after which the script left its loop."""
+        """Handle a batch that ``next()`` fetched, or after which the script left its loop.
+
+        It is a *peek* if the script only inspects it, as in ``print(next(iter(loader)))``. Only the next
+        fetch shows that, in ``undo_peek``.
+        """
         self._peek = _Peek(attempt, current, by_next)
 
     def undo_peek(

@@ -1,8 +1,16 @@
 """Connects the loader, models and optimizers of one Manager, and starts a step for whichever needs one.
 
-They share a ``Loop``, which ``loop_of(manager)`` returns. Scripts fetch a batch, call ``zero_grad``, and run
-the forward and backward passes in various orders, so any of these can start the step. Starting it may *heal*
-the replica, that is, load a peer's weights, which makes an earlier forward pass stale.
+They share a ``Loop``, which ``loop_of(manager)`` returns.
+
+Starting a step may *heal* the replica, that is, overwrite its weights with a peer's. That should precede the
+forward pass, and must not happen while autograd holds the weights for a backward pass. So the place where a
+step starts depends on the order of the script's loop::
+
+    ProcGuard's loader, or manager.steps()   at the top of the iteration: begin_step_for_batch
+    zero_grad, forward, backward, step       in zero_grad: begin_step
+    forward, backward, step, zero_grad       in zero_grad too, for the next iteration
+    forward, zero_grad, backward, step       once at the end of backward: begin_step_after_backward,
+                                             and from then on in forward: begin_step_before_forward
 """
 
 from __future__ import annotations
@@ -35,6 +43,10 @@ class Loop:
     """The parts of one Manager's training loop.
 
     Attributes:
+        position: where the script is in its epochs and steps, and which call has started the step.
+        guesses: infers how a script counts its epochs, and warns if a restart could go wrong.
+        models: the DDP wrappers. It also detects a forward pass since the last step.
+        turns: the optimizer wrappers.
         driver: the ``LoopDriver`` of a ``TrainingManager``, or None.
         prepared_step: a weak reference to the ``PreparedStep``, if there are several optimizers.
         data_ranks, contribution: how the loader divides the data among ranks and among replicas.
@@ -100,7 +112,10 @@ def contribution_of(manager: Any) -> Contribution:
 
 
 def begin_step_for_batch(manager: Any) -> None:
-    """Start a step before fetching a batch, because the quorum determines which batch this replica gets."""
+    """Start a step and finish any heal, at the top of an iteration. Its ``zero_grad`` then starts none.
+
+    A loader calls this before a fetch, because the quorum determines which batch this replica gets.
+    """
     manager.start_quorum()
     loop_of(manager).position.on_step_for_batch(manager.steps_begun())
     if getattr(manager, "use_async_quorum", False):
@@ -108,26 +123,25 @@ def begin_step_for_batch(manager: Any) -> None:
 
 
 def begin_step(manager: Any) -> None:
-    """Start a step in ``zero_grad`` or ``forward``, unless a fetch has just started one.
-
-    Starting a step may heal, so between a forward pass and its backward pass, the latter starts the step.
-    """
+    """Start a step in ``zero_grad`` or ``forward``, unless one has just started or a heal would be unsafe."""
     loop = loop_of(manager)
     is_in_step = manager.is_in_step()
-    # This is the ``steps_begun()`` of a step that a fetch has started since the last call, or None.
-    attempt = loop.position.on_zero_grad()
-    if attempt and is_in_step and attempt == manager.steps_begun():
+    started_ahead = loop.position.on_zero_grad()  # by ``begin_step_for_batch``, as a ``steps_begun()``
+    if started_ahead and is_in_step and started_ahead == manager.steps_begun():
         return
     models = loop.models
-    may_heal = backward_must_start_step(manager) and getattr(manager, "has_peers", True)
-    if not (may_heal and models.may_have_run_forward()):
+    can_leave_to_backward = backward_must_start_step(manager)
+    may_heal = getattr(manager, "has_peers", True)
+    if not (can_leave_to_backward and may_heal and models.may_have_run_forward()):
         manager.start_quorum()
-    # Code such as ``total += loss`` looks like a forward pass too, and should not cost the overlap with the
-    # backward pass. It saves no weights. An asynchronous quorum heals at the end of the step.
-    elif models.last_step_committed and (manager.use_async_quorum or not models.are_saved_for_backward()):
+        return
+    # Autograd has recorded something since the last step: a forward pass, or just ``total += loss``. Leaving
+    # the start to the backward pass would cost the overlap with communication. So start now if a heal is
+    # unlikely, as after a commit, and could not break that pass: an asynchronous quorum heals only at the end
+    # of the step, and ``total += loss`` makes autograd hold no weights.
+    if models.last_step_committed and (manager.use_async_quorum or not models.are_saved_for_backward()):
         begin_step_after_backward(manager)
     else:
-        # From now on, ``begin_step_before_forward`` tries to start steps in time.
         loop.position.on_step_deferred()
 
 
@@ -145,12 +159,13 @@ def backward_must_start_step(manager: Any) -> bool:
 
 
 def begin_step_after_backward(manager: Any) -> None:
-    """Start a step for work that is already done. The step fails if a heal makes that work stale."""
+    """Start a step whose forward pass, or also backward pass, may have run. A heal then fails the step."""
     manager.start_quorum()
     if not (manager.has_healed() and manager.is_participating()):
         return
     members = [(member.replica_id, member.incarnation) for member in manager.members()]
     # A repeated heal at the same step and with the same members loads the same weights, so the gradients are
     # valid. Otherwise step 0, in which every attempt heals, could never commit.
-    if loop_of(manager).position.on_late_heal(manager.current_step(), members):
+    has_new_weights = loop_of(manager).position.on_late_heal(manager.current_step(), members)
+    if has_new_weights:
         manager.report_error(ProcGuardError("this replica computed its gradients before it healed"))
