@@ -1,12 +1,19 @@
 """Assigns batches to a rank. They depend on the quorum, so fetching the first batch starts the step.
 
-The job's samples form one sequence, which ``batch_order`` cuts into equal *shares*. A replica takes one share
-per step, or any number with a fixed global batch size. A *place* is a batch's ``BatchPosition``. The schedule
-derives its position from the Manager's committed counters, so a discarded step's shares are assigned again.
-``ElasticSampler`` and ``StreamSchedule`` subclass it, and ``ElasticLoader`` calls ``take`` for each batch.
+The job's samples form one sequence, which ``batch_order`` cuts into equal *shares*. A share has
+``batches_per_step`` batches for each rank of one replica. A *place* (``BatchPosition``) names one of them.
+After five steps with two replicas, the next step is divided like this::
 
-The Manager has two step counters: ``current_step()`` counts commits, and ``steps_begun()`` counts attempts,
-including discarded ones. Its ``batches_committed()`` grows by one per replica in each committed step.
+                                   step_shares   own_shares of replica 0   of replica 1
+    by default                     10, 11        10                        11
+    a global batch of 3 shares     15, 16, 17    15, 16                    17
+
+What the Manager calls a batch is one replica's *slot* in one step. In both rows, ``batches_committed()`` is
+10, and ``batch_number()`` is 10 or 11. ``current_step()`` is 5, while ``steps_begun()`` counts this process's
+attempts. The shares follow from the committed counters, so those of a discarded step are assigned again.
+
+``ElasticSampler`` and ``StreamSchedule`` are the subclasses, and ``ElasticLoader`` calls ``take`` for each
+batch.
 """
 
 from __future__ import annotations
@@ -115,7 +122,7 @@ class BatchSchedule:
         return not self.batches_left
 
     def places(self) -> Iterator[BatchPosition]:
-        """Yield this rank's batch positions until the epoch ends, or a heal moves the job to another one."""
+        """Yield this rank's batch positions until the epoch ends. After a heal, that is the job's epoch."""
         epoch = self.epoch
         while self.is_serving_step() or self.epoch == epoch:
             place = self.take()
@@ -187,47 +194,49 @@ class BatchSchedule:
     def _enter_step(self) -> None:
         """Divide a new step's shares among its replicas, and set the weight of this replica's gradients."""
         manager = self.manager
-        # This is ``batches_committed()`` plus the replica's index in the step. It is None if the quorum has
-        # assigned no data to this replica.
-        number = manager.batch_number()
-        if number is not None and not manager.is_participating():
+        # None if the quorum has assigned no data to this replica.
+        own_slot = manager.batch_number()
+        if own_slot is not None and not manager.is_participating():
             manager.report_error(
                 ProcGuardError("this replica could not heal, and its samples would be skipped")
             )
-        bad = self._bad_batches()
-        first = manager.batches_committed()
-        self._batches_committed_before_step = first
+        bad_slots = self._bad_batches()
+        first_slot = manager.batches_committed()
+        self._batches_committed_before_step = first_slot
         self._assigned_step = manager.steps_begun()
         self._num_fetched = 0
         participants = max(1, manager.num_participants())
         if self.global_batch is None:
-            division = GlobalBatch(participants)
-            start = first
+            num_shares = participants
+            first_share = first_slot
         else:
-            division = self.global_batch
-            start = self._shares_committed()
-        self.step_shares = range(start, start + division.shares)
+            num_shares = self.global_batch.shares
+            first_share = self._shares_committed()
+        self.step_shares = range(first_share, first_share + num_shares)
 
-        def shares_of(batch_number: int) -> Sequence[int]:
-            return self._divide(batch_number - first, participants)
+        def shares_of(slot: int) -> Sequence[int]:
+            return self._divide(slot - first_slot, participants)
 
-        shares = range(0) if number is None else shares_of(number)
+        shares = range(0) if own_slot is None else shares_of(own_slot)
         self.own_shares = shares
-        self.contributes = bool(shares) and number not in bad
-        # Otherwise, all replicas have equal weights, which is the default. ``_divide(0, 1)`` returns all
-        # shares of the step, as for a job with one replica.
-        if self.global_batch is not None or bad:
-            counted = len(self._divide(0, 1)) - sum(len(shares_of(bad_number)) for bad_number in bad)
+        self.contributes = bool(shares) and own_slot not in bad_slots
+        # By default, all replicas have equal weights. Unequal or skipped shares need explicit ones.
+        if self.global_batch is not None or bad_slots:
+            all_shares = self._divide(index=0, participants=1)
+            counted = len(all_shares) - sum(len(shares_of(slot)) for slot in bad_slots)
             weight = len(shares) / counted if self.contributes else 0.0
-            # The fields are the attempt, the factor for the gradients, this replica's fraction of the loss
-            # terms, and whether the step must be discarded without this replica's gradients.
             loop_of(manager).contribution = Contribution(
-                self._assigned_step, weight, weight, self.global_batch is not None
+                step=self._assigned_step,
+                weight=weight,
+                loss_fraction=weight,
+                is_required=self.global_batch is not None,
             )
         # A replica without samples still needs one backward pass to take part in the reduction.
         if not self.contributes:
             # If one of the step's own shares is bad, take the placeholder from beyond the step.
-            placeholder = self.step_shares.stop + self._assigned_step % NUM_PLACEHOLDERS if bad else start
+            placeholder = (
+                self.step_shares.stop + self._assigned_step % NUM_PLACEHOLDERS if bad_slots else first_share
+            )
             shares = range(placeholder, placeholder + 1)
         self.step_places = [
             BatchPosition(share, part) for share in shares for part in range(self.order.batches_per_step)

@@ -36,13 +36,22 @@ class _Epoch(NamedTuple):
 
 
 class WholeSteps:
-    """Marks a batch sampler whose batches each count as ``batch_size`` samples, even if they are shorter."""
+    """Marks a batch sampler whose batches each count as ``batch_size`` samples, even if they are shorter.
+
+    Lightning's ``DDPBatches`` is one: it reproduces a DDP job's batches, including an epoch's short last
+    ones.
+    """
 
     batch_size: int
 
 
 class RankShare:
-    """Marks a batch sampler that makes up for an inner one, which has divided the data among ``ranks``."""
+    """Marks a wrapper around a sampler that has already divided the data among ``ranks``.
+
+    Such a sampler is normally rejected, because ``ElasticLoader`` would divide its output again.
+    ``RankBatches`` makes that harmless: with two ranks, it yields each batch twice, and the rank gets one of
+    the copies.
+    """
 
     ranks: int
 
@@ -52,6 +61,8 @@ class CustomOrder:
 
     Attributes:
         batch_size: for a batch sampler, the size of the largest batch in the first epoch.
+        length: ``len(sampler)``, which counts batches for a batch sampler, and otherwise samples.
+        has_equal_batches: whether every batch counts as ``batch_size`` samples.
         size: the number of samples per epoch. For a batch sampler, this is ``len(sampler) * batch_size``.
     """
 
@@ -62,10 +73,12 @@ class CustomOrder:
         self.name = type(sampler).__name__
         if not isinstance(sampler, Sized):
             raise UsageError(f"{self.name} has no __len__; define it as the length of one epoch")
-        allowed = {1} | {layer.ranks for layer in sampler_chain(sampler) if isinstance(layer, RankShare)}
+        harmless_rank_counts = {1} | {
+            layer.ranks for layer in sampler_chain(sampler) if isinstance(layer, RankShare)
+        }
         for layer in sampler_chain(sampler):
             ranks = getattr(layer, "num_replicas", getattr(layer, "num_processes", 1))
-            if ranks not in allowed:
+            if ranks not in harmless_rank_counts:
                 raise UsageError(
                     f"{type(layer).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
                     "itself; pass a sampler over the whole dataset"
@@ -109,20 +122,26 @@ class CustomOrder:
         self._epochs = {}
 
     def samples(self, order: BatchOrder, place: BatchPosition) -> list[int]:
+        """Return the dataset indices of the batch at ``place``. ``order`` numbers all ranks' batches."""
         if not self.yields_batches:
             return order.samples(place, self.indices)
         epoch, batch = divmod(order.batch_index(place), self.length)
         return self.indices(epoch, *self.drawn_epoch(epoch).bounds[batch : batch + 2])
 
     def divide(self, shares: range, index: int, participants: int) -> Sequence[int] | None:
-        """Return replica ``index``'s part of a fixed global batch, or None to divide the shares evenly."""
+        """Return replica ``index``'s part of a fixed global batch, or None to divide the shares evenly.
+
+        This is a hook for subclasses, such as the Transformers adapter's. ``shares`` numbers the step's units
+        of data, each of which is one batch for every rank of a replica.
+        """
         return None
 
     def items(self, epoch: int, seed: int) -> Iterable[Any]:
         """Set the sampler's epoch and seed, and return it for one iteration."""
         for layer in sampler_chain(self.source):
             if isinstance(getattr(layer, "generator", None), torch.Generator):
-                # TRL's sampler reseeds its generator only the first time for an epoch.
+                # TRL's sampler reseeds its generator only the first time for an epoch. Trigger that now, so
+                # that ``seed`` wins in every draw. A sampler that always reseeds gets its own seed below.
                 if hasattr(layer, "set_epoch"):
                     layer.set_epoch(epoch)
                 layer.generator.manual_seed(seed)

@@ -5,7 +5,7 @@ The *source* loads the batch at a position, from a map-style dataset or a stream
 a loop over the loader ends, and whether it is empty because the job has already completed that epoch.
 
 A *share* is the samples that one replica trains on in one step. With ``global_batch_size``, a step instead
-has a fixed number of shares, which the live replicas divide. A position names a share and a ``part``, which
+has a fixed number of shares, which the live replicas divide. A *place* names a share and a ``part``, which
 is the batch's index in the gradient accumulation.
 
 ``self._loop`` is the state that the loader has in common with the model and optimizer wrappers. Its
@@ -110,11 +110,11 @@ class ElasticLoader:
         else:
             # If the script has given the loader a ``generator``, make the sampler follow the order in which
             # the plain ``DataLoader`` would shuffle with it.
-            drawn = generator_seed(loader) if seed is None else None
+            order_seed = generator_seed(loader) if seed is None else None
             self._source = IndexedSource(manager, loader, seed_micro_batches, **options)
-            if drawn is not None:
+            if order_seed is not None:
                 schedule: Any = weakref.proxy(self._source.sampler)  # avoids a reference cycle
-                self._source.sampler.follow(drawn, partial(GeneratorOrder, loader, schedule))
+                self._source.sampler.follow(order_seed, partial(GeneratorOrder, loader, schedule))
         self.sampler = self._source.sampler
         self.sampler.skips_bad_batches = skip_bad_batches
         self.original = loader
@@ -214,32 +214,37 @@ class ElasticLoader:
         """
         return self._batches(start)
 
-    def _index(self, position: BatchPosition) -> int:
+    def _index(self, place: BatchPosition) -> int:
         """Return the index that ``enumerate`` yields with a batch."""
         sampler = self.sampler
         order = self.sampler.order
         if self.is_streaming:
-            return sampler.manager.current_step() * order.batches_per_step + position.part
-        into_epoch = sampler.step_shares.start * order.share_size % order.dataset_size
-        return (
-            into_epoch // (order.share_size * self._nominal_replicas) * order.batches_per_step + position.part
-        )
+            return sampler.manager.current_step() * order.batches_per_step + place.part
+        samples_into_epoch = sampler.step_shares.start * order.share_size % order.dataset_size
+        samples_per_full_step = order.share_size * self._nominal_replicas
+        steps_into_epoch = samples_into_epoch // samples_per_full_step
+        return steps_into_epoch * order.batches_per_step + place.part
 
     def _batches(self, start: int | None) -> Iterator[Any]:
-        """Yield the batches of one pass. Unless ``start`` is None, yield each with its index."""
+        """Yield the batches of one pass. Unless ``start`` is None, yield each with its index.
+
+        Only a loop may be empty to skip a completed epoch, so the form of the call matters::
+
+            for batch in loader:                      a loop
+            while batch := next(iterator, None):      a loop too, because it expects the iterator to end
+            batch = next(iter(loader))                not a loop: it must get a batch
+        """
         manager = self.sampler.manager
-        position = self._loop.position
-        # Only a loop may be empty to skip a completed epoch. A lone ``next()`` call must get a batch.
+        script = self._loop.position
         by_next = internals.is_advanced_by_call()
-        # ``by_next`` means a call of ``next()`` instead of a ``for`` statement. It still counts as a loop if
-        # the code around it expects the iterator to end, as with a handler for ``StopIteration``.
         is_loop = not by_next or next_call_is_loop()
         if not by_next and self._loop.driver is not None and self._loop.driver.can_restart:
             # Warn about ``zip``, ``cycle`` or ``enumerate``, whose own position a restart would reset.
-            self._loop.guesses.check_wrappers(self._iterator(), uses_steps=position.uses_steps)
+            self._loop.guesses.check_wrappers(self._iterator(), uses_steps=script.uses_steps)
         # ``MANAGED`` means that the script counts with ``epochs()``. Once it has looped, a lone ``next()``
         # only inspects the data, so it reads the original loader and starts no step.
-        reads_original = not is_loop and position.counting is Counting.MANAGED and position.has_looped
+        reads_original = not is_loop and script.counting is Counting.MANAGED and script.has_looped
+        # No step can start after ``shutdown`` either, but the script may still evaluate on this data.
         if reads_original or getattr(manager, "is_shut_down", False):
             yield from self.original if start is None else enumerate(self.original, start)
             return
@@ -252,8 +257,8 @@ class ElasticLoader:
 
     def take(self) -> Any:
         """Return this rank's next batch, continuing into the next epoch if necessary."""
-        # ``undo_peek`` serves the step's batches again if the script has only inspected them. One more fetch
-        # may just continue a gradient accumulation, so it rewinds only if the step has no batch left.
+        # After ``print(next(iter(loader)))``, a step is open, and training must get that batch again. If the
+        # step has batches left, this call is instead taken to continue a gradient accumulation.
         self._passes.undo_peek(is_loop=False)
         return self._deliver(self.sampler.take())
 
@@ -262,43 +267,42 @@ class ElasticLoader:
         # This loop covers the whole step, so it also needs a batch that an earlier ``next()`` has taken.
         self._passes.undo_peek(is_loop=True)
         self.sampler.begin()
-        return MicroBatches(self.sampler, self.take, self._peek)
+        return MicroBatches(self.sampler, self.take, self._preload)
 
-    def _peek(self) -> list[Any]:
-        """Load the step's remaining batches without consuming them. This is unrelated to ``undo_peek``."""
+    def _preload(self) -> list[Any]:
+        """Load the step's remaining batches without consuming them, for ``MicroBatches.peek()``."""
         places = self.sampler.step_places[self.sampler.batches_in_step - self.sampler.batches_left :]
-        for position in places:
-            self._step_cache[position] = self._read(position)
-        return [self._step_cache[position] for position in places]
+        for place in places:
+            self._step_cache[place] = self._read(place)
+        return [self._step_cache[place] for place in places]
 
-    def _read(self, position: BatchPosition) -> Any:
+    def _read(self, place: BatchPosition) -> Any:
         """Load a batch, or take it from the step's cache. Report its samples, even if loading fails."""
         if self._cached_attempt != (step := self.sampler.manager.steps_begun()):
             self._step_cache = {}
             self._cached_attempt = step
-        # ``prepared_step`` exists only with several optimizers, each of which may loop over the step's
-        # batches.
-        is_reread = self._loop.prepared_step() is not None
-        if position in self._step_cache:
-            return self._step_cache[position] if is_reread else self._step_cache.pop(position)
+        # Each of several optimizers may loop over the step's batches, so they stay in the cache.
+        has_several_optimizers = self._loop.prepared_step() is not None
+        if place in self._step_cache:
+            return self._step_cache[place] if has_several_optimizers else self._step_cache.pop(place)
         recorder = self._loop.recorder
         try:
             if recorder is None:
-                batch = self._source.read(position)
+                batch = self._source.read(place)
             else:
-                batch = recorder.read(self._source, position, is_stream=self.is_streaming)
-            return self._step_cache.setdefault(position, batch) if is_reread else batch
+                batch = recorder.read(self._source, place, is_stream=self.is_streaming)
+            return self._step_cache.setdefault(place, batch) if has_several_optimizers else batch
         finally:
             if report := getattr(self.sampler.manager, "report_samples", None):
-                samples = self._source.sample_ids(position)
+                samples = self._source.sample_ids(place)
                 report(samples)
                 if recorder is not None:
                     recorder.on_read(samples)
 
-    def _deliver(self, position: BatchPosition) -> Any:
-        batch = self._read(position)
+    def _deliver(self, place: BatchPosition) -> Any:
+        batch = self._read(place)
         if self._seeds_batches:
-            seed_all(batch_seed(self.sampler.order.seed, self.sampler.order.batch_index(position)))
+            seed_all(batch_seed(self.sampler.order.seed, self.sampler.order.batch_index(place)))
         if self._loop.recorder is not None:
             self._loop.recorder.on_delivery()
         return batch

@@ -3,6 +3,11 @@
 ``BatchSchedule`` decides which positions of the job's sample order a rank gets. This subclass turns them into
 dataset indices, by ProcGuard's own shuffling, by a user's sampler, or by an order that was passed to
 ``follow``.
+
+For example, ``prepare`` calls ``follow(7, ...)`` for a script with ``DistributedSampler(seed=7)``. A new job
+stores the 7 in its training state, as ``order_seed``, and shuffles as that sampler would. A job that resumes
+from the checkpoint of an older release may have no ``order_seed``. It must keep its order, so it continues
+with ProcGuard's own shuffling, from the *fallback* seed.
 """
 
 from __future__ import annotations
@@ -68,12 +73,12 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         super().__init__(manager, order, global_batch_size, "" if custom is None else f", {custom}")
         self._custom = custom
         self._make_permutations: Callable[[int], EpochPermutations] | None = None
-        self._seeds: tuple[int | None, int] = None, seed
+        self._built_from: tuple[int | None, int] = None, seed
         """The ``order_seed`` and fallback seed that the current order was built from."""
-        self._own_seed = seed
-        """The value of ``order.seed``, which also seeds each batch, while ``order_seed`` shuffles."""
+        self._batch_seed = seed
+        """While ``order_seed`` shuffles, this seeds the random numbers of each batch."""
         self._fallback_seed = seed
-        """The value of ``order.seed`` in a job without an ``order_seed``. See ``fall_back_to``."""
+        """Without an ``order_seed``, this does both."""
         self._permutations: EpochPermutations | None = None
         self._drawn_epoch = -1
 
@@ -101,20 +106,16 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
             yield self.samples(place)
 
     def _divide(self, index: int, participants: int) -> Sequence[int]:
+        """Return replica ``index``'s part of the step's data: an even one, unless ``custom`` decides."""
         own = None if self._custom is None else self._custom.divide(self.step_shares, index, participants)
         return super()._divide(index, participants) if own is None else own
 
     def samples(self, place: BatchPosition) -> list[int]:
-        """Return the dataset indices of a batch."""
+        """Return the dataset indices of the batch at ``place``, a position in the job's sample order."""
         seed = self.order_seed
         # A heal or a resume can replace the job's seed, so rebuild the order when that changes.
-        if (seed, self._fallback_seed) != self._seeds and self._make_permutations is not None:
-            self._seeds = (seed, self._fallback_seed)
-            self._drawn_epoch = -1
-            self.order = self.order._replace(seed=self._fallback_seed if seed is None else self._own_seed)
-            self._permutations = None if seed is None else self._make_permutations(seed)
-            if self._custom is not None:
-                self._custom.reseed(self.order.seed if seed is None else seed)
+        if (seed, self._fallback_seed) != self._built_from and self._make_permutations is not None:
+            self._rebuild_order(seed, self._make_permutations)
         order = self.order
         # A batch may span two epochs, so take the epoch of its last sample.
         epoch = ((order.batch_index(place) + 1) * order.batch_size - 1) // order.dataset_size
@@ -126,3 +127,15 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
             if self._custom is not None:
                 return self._custom.samples(order, place)
             return order.samples(place, None if self._permutations is None else self._permutations.of_epoch)
+
+    def _rebuild_order(self, job_seed: int | None, draw: Callable[[int], EpochPermutations]) -> None:
+        self._built_from = (job_seed, self._fallback_seed)
+        self._drawn_epoch = -1
+        if job_seed is None:
+            self.order = self.order._replace(seed=self._fallback_seed)
+            self._permutations = None
+        else:
+            self.order = self.order._replace(seed=self._batch_seed)
+            self._permutations = draw(job_seed)
+        if self._custom is not None:
+            self._custom.reseed(self.order.seed if job_seed is None else job_seed)

@@ -1,13 +1,23 @@
 """Runs ``ElasticLoader``'s loops: reports their events to the ``Position``, and carries out its effects.
 
-A *pass* is one iteration over the loader. ``Position`` is the state machine that keeps the script's passes in
-step with the job's epoch after a restart or a heal. A *peek* is a batch that the script fetched only to
-inspect it, as in ``next(iter(loader))``. The *driver* exists only under a ``TrainingManager``, such as that
-of ``prepare()``.
+A *pass* is one iteration over the loader. The ``BatchSchedule`` hands out its batches, and starts a step at
+the first fetch after ``optimizer.step()``. ``Position`` decides what to do if the job turns out to be in a
+later epoch than the script. A script reaches ``run_pass`` in these ways::
 
-The driver (``loop.driver``) skips the passes of completed epochs. ``loop.position`` describes each ``Effect``
-and ``Role``. ``schedule.end_updates()`` commits a step that is still open because the script has stepped only
-some of its optimizers.
+                                                is_loop   by_next
+    for batch in loader:                        True      False
+    while batch := next(iterator, None):        True      True
+    batch = next(iter(loader))                  False     True
+
+Only a loop expects the iterator to end, so only a loop can be made empty to skip a completed epoch.
+
+A *peek* is a batch that the script only inspects: ``print(next(iter(loader)))``, or a ``for`` loop with an
+immediate ``break``. Its fetch starts a step like any other. The next fetch finds that step still open, and
+``undo_peek`` has the batch served again, so that training does not skip it.
+
+``schedule.is_serving_step()`` means that a step is open and has fetched a batch, and ``has_all_batches`` that
+it has fetched its last. ``end_updates()`` commits such a step if only some of several optimizers have
+stepped.
 """
 
 from __future__ import annotations
@@ -37,20 +47,22 @@ class EpochPasses:
         self._loop = loop_of(schedule.manager)
         self._position = self._loop.position
         self._driver = self._loop.driver
+        self._has_training_manager = self._driver is not None
+        """True after ``prepare()``. Under a plain ``Manager``, the script handles restarts itself."""
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the job's current epoch until it reaches ``count``, for ``ElasticLoader.epochs``."""
         schedule = self._schedule
         manager = self._manager
         has_warned = False
-        if self._driver:
+        if self._has_training_manager:
             self._driver.on_counted_loop()
         self._position.assume(Counting.MANAGED, schedule.epoch)
         while (epoch := schedule.epoch) < count and not self._has_stopped():
             begun = manager.steps_begun(), schedule.batches_left
             # After a resume, the code at the top of the epoch may run a second time. Keep the state from
             # before it, so that its changes can be undone.
-            if self._driver and manager.resumed:
+            if self._has_training_manager and manager.resumed:
                 manager.resumed.epoch_begins()
             self._position.begin_epoch(epoch)
             try:
@@ -71,38 +83,33 @@ class EpochPasses:
                     "loader, or limit an epoch with a Subset or a sampler's num_samples",
                     epoch,
                 )
-        if self._driver:
+        if self._has_training_manager:
             manager.exit_if_stopped()
             manager.verify_final_weights()
 
     def run_pass(self, *, is_loop: bool, by_next: bool) -> Generator[BatchPosition, None, None]:
-        """Yield the batch positions of one pass.
-
-        ``is_loop`` is False if the script may want only one batch. ``by_next`` means that it calls
-        ``next()``.
-        """
+        """Yield the batch positions of one pass. The table above explains the arguments."""
         schedule = self._schedule
         manager = self._manager
         position = self._position
         schedule.end_updates()
-        # The open step has no batch left and no new step can start, so a peek gets the first batch again.
-        if not is_loop and schedule.is_serving_step() and schedule.has_all_batches:
+        peeks_within_step = not is_loop and schedule.is_serving_step() and schedule.has_all_batches
+        if peeks_within_step:
+            # A peek in the middle of a step cannot start another, so it gets this step's first batch again.
+            # If the script keeps the iterator and advances it later, an ordinary pass follows.
             yield schedule.step_places[0]
         else:
             self.undo_peek(is_loop=is_loop)
-        if is_loop:
-            requested = schedule.requested_epoch
-            schedule.requested_epoch = None
-            if self._driver and self._driver.skip_pass(schedule.epoch, requested):
-                return
+        if is_loop and self._skip_completed_epoch():
+            return
         current = position.begin_pass(schedule.epoch, is_loop=is_loop)
-        last_epoch = None
+        epoch_at_end = None  # stays None if the script leaves the pass early
         try:
             while schedule.is_serving_step() or self._should_continue(current):
                 place = schedule.take()
                 effects = position.on_batch(current, schedule.epoch, manager.current_step(), self._role())
                 self._apply(effects)
-                if Effect.ABANDON in effects:
+                if Effect.ABANDON in effects:  # the peers have finished training
                     break
                 # Only the next fetch shows whether the script has trained on this batch. See ``undo_peek``.
                 if by_next:
@@ -111,25 +118,35 @@ class EpochPasses:
                 schedule.end_updates()
                 self._apply(position.after_batch(current))
                 self.undo_peek(is_loop=True, current=current)
-            last_epoch = schedule.epoch
+            epoch_at_end = schedule.epoch
         except GeneratorExit:
+            # The script has left its ``for`` loop. An open step means that it has not trained on the batch.
             if schedule.is_serving_step() and not by_next:
                 position.on_possible_peek(current, manager.steps_begun(), by_next=False)
             raise
         finally:
-            self._apply(position.end_pass(current, last_epoch))
+            self._apply(position.end_pass(current, epoch_at_end))
+
+    def _skip_completed_epoch(self) -> bool:
+        """Return whether this pass is empty, because the script is repeating an epoch after a restart."""
+        schedule = self._schedule
+        requested = schedule.requested_epoch  # from the script's ``set_epoch``, which applies to one pass
+        schedule.requested_epoch = None
+        return self._has_training_manager and bool(self._driver.skip_pass(schedule.epoch, requested))
 
     def undo_peek(self, *, is_loop: bool, current: Pass | None = None) -> None:
         """Rewind to the step's first batch if the script fetched batches only to inspect them."""
         schedule = self._schedule
         manager = self._manager
         can_rewind = schedule.is_serving_step() and not self._loop.is_between_optimizer_steps()
-        attempt = manager.steps_begun() if can_rewind else None
+        rewindable_attempt = manager.steps_begun() if can_rewind else None
         if self._position.undo_peek(
-            attempt, is_loop=is_loop, has_all_batches=schedule.has_all_batches, current=current
+            rewindable_attempt, is_loop=is_loop, has_all_batches=schedule.has_all_batches, current=current
         ):
-            # Before its first step, the script may have changed the training state since the peek.
-            self._apply((Effect.REWIND if manager.has_voted() else Effect.ABANDON,))
+            # During its setup, the script may have changed the training state since the peek, as by loading a
+            # checkpoint. The open step was begun with the old state, so a new one must replace it.
+            is_past_first_step = manager.has_voted()
+            self._apply((Effect.REWIND if is_past_first_step else Effect.ABANDON,))
 
     def _should_continue(self, current: Pass) -> bool:
         """Return whether the pass starts another step."""
@@ -144,9 +161,9 @@ class EpochPasses:
         return not (may_be_over and self._manager.peer_has_finished(PEER_EXIT_WAIT_S))
 
     def _role(self) -> Role:
-        if not self._driver:
+        if not self._has_training_manager:
             return Role.UNMANAGED
-        if self._manager.is_rehearsing():
+        if self._manager.is_rehearsing():  # the local warm-up step of a joining replica
             return Role.REHEARSAL
         return Role.PARTICIPANT if self._manager.is_participating() else Role.SPARE
 
@@ -156,17 +173,23 @@ class EpochPasses:
         for effect in effects:
             match effect:
                 case Effect.ABSTAIN | Effect.CONTRIBUTE:
+                    # A joining replica keeps its gradients out of the average while its epoch may be old.
                     manager.abstains = effect is Effect.ABSTAIN
                 case Effect.HEAL_AGAIN:
+                    # The script is in an old epoch: discard this step, and load a peer's state again.
                     manager.heal_again(f"the job has moved on to epoch {schedule.epoch}")
                 case Effect.DISTRUST_STATE:
+                    # Load a peer's state in the next step, to undo the script's code for an old epoch.
                     manager.distrust_state()
                 case Effect.REWIND:
                     schedule.rewind_step()
                 case Effect.ABANDON:
+                    # Drop the step without a failure. The next fetch starts another.
                     manager.abandon_step()
                     schedule.rewind_step()
                     schedule.is_abandoned = True
 
     def _has_stopped(self) -> bool:
-        return bool(self._manager.loop_must_end() if self._driver else self._manager.should_stop())
+        return bool(
+            self._manager.loop_must_end() if self._has_training_manager else self._manager.should_stop()
+        )

@@ -1,16 +1,18 @@
 """Reads an ``IterableDataset`` by a ``stream_plan``. The read position advances only when a step commits.
 
-``ElasticLoader`` uses this for streams. The stream is split into shards, and each open shard occupies a
-*lane*. In each step, all ranks derive the same plan from the committed position, read the lanes that supply
-their own samples, and exchange the lanes' new cursors. If a shard has run out, they repeat that for the
-missing samples. Every rank thus knows the whole position, and can continue any shard.
+``ElasticLoader`` uses this for streams. A stream consists of *shards*, such as files. Each open shard
+occupies a *lane*, and has a *cursor* at its first unread sample. The cursors make up the stream's *position*.
+Here is a step with two ranks, two lanes and batches of 4, so that the global batch has the indices 0 to 7:
 
-``current_step()`` is the job's step. ``state_dict()["step"]`` is the step of this replica's own state, which
-is lower until the replica has healed. ``steps_begun()`` identifies an attempt at a step.
+1. Both ranks derive the same plan from the committed position: lane 0 fills 0-3, and lane 1 fills 4-7.
+2. Rank 0 trains on 0-3, so it reads lane 0. Rank 1 reads lane 1, whose shard runs out after 3 samples.
+3. They ``exchange`` the new cursors. Both put the next shard in lane 1, and a second round fills index 7.
+4. They ``propose`` the new position, which takes effect if the step commits.
 
-A *cursor* is a shard's first unread sample: a *block* of samples, an offset in it, and the dataset's state at
-the start of that block. ``plan.reads`` maps each lane to the indices in the global batch that it fills. A
-step consists of equal *shares*, normally one per replica. A *place* is one batch of a share.
+Every rank thus knows the whole position, and can continue any shard if a replica fails.
+
+A *share* is normally one replica's data in a step, and a *place* is one batch of it. ``current_step()`` is
+the job's step. The Manager's ``state_dict()["step"]`` is lower until this replica has loaded a peer's state.
 """
 
 from __future__ import annotations
@@ -134,12 +136,12 @@ class StreamSource:
 
     def read(self, place: BatchPosition) -> Any:
         """Return a batch of the current step. The first call in a step is a collective."""
-        step = self._manager.steps_begun()
-        if self._last_read_attempt != step:
-            self._last_read_attempt = step
+        attempt = self._manager.steps_begun()
+        if self._last_read_attempt != attempt:
+            self._last_read_attempt = attempt
             self._samples = {}
             self.begin_pass()
-            # A rehearsal runs without the peers, so there are no cursors to exchange.
+            # A joining replica's warm-up step runs without the peers, so there are no cursors to exchange.
             is_warmup = not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
             if not is_warmup:
                 self._read_step_samples()
@@ -147,7 +149,7 @@ class StreamSource:
         order = self.sampler.order
         if len(samples) < order.batch_size:  # the step has failed, or this replica is not participating
             spare = self._placeholders
-            samples = [spare[(step + i) % len(spare)] for i in range(order.batch_size)]
+            samples = [spare[(attempt + i) % len(spare)] for i in range(order.batch_size)]
         # Copy dict samples, because ``collate_fn`` may remove keys that a retry needs.
         samples = [sample.copy() if isinstance(sample, dict) else sample for sample in samples]
         seed = derived_seed(order.seed, 0, order.batch_index(place)) if self._seed_collate_fn else None
@@ -199,18 +201,20 @@ class StreamSource:
         self.sampler.restore(step, position)
 
     def _assigned(self, place: BatchPosition) -> list[tuple[int, Any]]:
-        numbers = self._global_batch_indices(place) if self.sampler.contributes else ()
-        return [self._samples[number] for number in numbers if number in self._samples]
+        indices = self._global_batch_indices(place) if self.sampler.contributes else ()
+        return [self._samples[index] for index in indices if index in self._samples]
 
     def _global_batch_indices(self, place: BatchPosition) -> range:
         """Return the indices of a batch's samples within the step's global batch.
 
-        Each rank's indices are contiguous, so that the rank reads from few shards.
+        The batches are ordered by rank, then by share, then by ``part`` of the gradient accumulation. Each
+        rank's indices are therefore contiguous, so that it reads from few shards.
         """
         order = self.sampler.order
         shares = self.sampler.step_shares
-        batch = (order.group_rank * len(shares) + place.share - shares.start) * order.batches_per_step
-        return range((batch + place.part) * order.batch_size, (batch + place.part + 1) * order.batch_size)
+        share_in_step = place.share - shares.start
+        batch = (order.group_rank * len(shares) + share_in_step) * order.batches_per_step + place.part
+        return range(batch * order.batch_size, (batch + 1) * order.batch_size)
 
     def _read_step_samples(self) -> None:
         """Read and exchange until the global batch is full, and propose the new position. Collective."""
@@ -221,7 +225,7 @@ class StreamSource:
         plan = self._plan(lanes, size)
         parts = range(order.batches_per_step)
         places = [BatchPosition(share, part) for share in self.sampler.own_shares for part in parts]
-        local_indices = {number for place in places for number in self._global_batch_indices(place)}
+        local_indices = {index for place in places for index in self._global_batch_indices(place)}
         used_shards: set[Key] = set()
         empty_rounds = 0
         while True:
@@ -274,7 +278,7 @@ class StreamSource:
     ) -> dict[int, Update]:
         """Read this rank's lanes, and return the positions of those whose first sample it consumes."""
         epoch, _, cursors = plan.position
-        reads = {lane: numbers for lane, numbers in plan.reads.items() if local_indices.intersection(numbers)}
+        reads = {lane: indices for lane, indices in plan.reads.items() if local_indices.intersection(indices)}
         # A dataset may resume a shard by reading it again up to its position.
         resumes = any(
             cursors[lane].state and not self._readers.is_open_at(epoch, cursors[lane]) for lane in reads
@@ -285,18 +289,18 @@ class StreamSource:
                 used_shards.add((epoch, cursors[lane].shard))
             results = {lane: self._readers.read(epoch, cursors[lane], len(reads[lane])) for lane in reads}
         updates = {}
-        for lane, numbers in reads.items():
+        for lane, indices in reads.items():
             before = cursors[lane]
             found, after = results[lane]
-            first = self._shards.index(epoch, before.shard) * SHARD_STRIDE
-            for number, (index, sample) in zip(numbers, found, strict=False):
-                if number in local_indices:
-                    self._samples[number] = first + index, sample
+            first_id = self._shards.index(epoch, before.shard) * SHARD_STRIDE
+            for index, (offset_in_shard, sample) in zip(indices, found, strict=False):
+                if index in local_indices:
+                    self._samples[index] = first_id + offset_in_shard, sample
             # Several ranks may read a lane, but only one of them reports it.
-            if numbers[0] in local_indices:
+            if indices[0] in local_indices:
                 end = after or before
                 state = end.state if end.block != before.block else b""
-                is_short = len(found) < len(numbers)
+                is_short = len(found) < len(indices)
                 updates[lane] = Update(len(found), is_short, after is None, end.block, end.offset, state)
         return updates
 
@@ -316,7 +320,7 @@ class Update(NamedTuple):
     block: int
     offset: int
     state: bytes
-    """The last three fields of the lane's new ``Cursor``. ``state`` is empty if the block is unchanged."""
+    """The new cursor: a block of samples, an offset in it, and the dataset's state if the block is new."""
 
 
 def exchange(
