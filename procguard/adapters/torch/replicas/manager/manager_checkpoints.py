@@ -10,8 +10,6 @@ calls:
 
 Besides the regular checkpoints, one is written whenever the state is at risk: if this replica holds its only
 copy, if the lighthouse is unreachable, or if no quorum forms. ``finish`` writes the last one.
-
-A replica is *outvoted* if its state differs from the majority's. It then *withholds* that state from saving.
 """
 
 from __future__ import annotations
@@ -20,6 +18,7 @@ import atexit
 import logging
 import os
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
 from typing import Any
 
@@ -47,10 +46,22 @@ BLOCKED_POLLS = 3
 _log = logging.getLogger(__name__)
 
 
+class _Savable(Enum):
+    """What this rank may save."""
+
+    LIVE_STATE = auto()
+    """The model and optimizer hold a committed step."""
+    LAST_SNAPSHOT = auto()
+    """A peer's state is being loaded, which may fail on some ranks. This lasts until the next commit."""
+    WITHHELD = auto()
+    """The live state differs from that of most replicas, so no snapshot of it may be taken or resumed."""
+
+
 class ManagerCheckpoints:
     """The snapshots and checkpoints of one rank.
 
-    The constructor resumes from the newest intact state. It is a collective.
+    The constructor resumes from the newest intact state. It is a collective. ``joined`` has the options
+    with which the Manager has joined the job.
 
     Attributes:
         is_open: False after the final checkpoint.
@@ -71,18 +82,17 @@ class ManagerCheckpoints:
         self.state = state
         self.is_open = True
         self._pid = os.getpid()
-        self._can_save_live_state = True
-        """Whether the model and optimizer hold a committed step. If not, only a snapshot may be saved."""
+        self._savable = _Savable.LIVE_STATE
         self._is_writer = True
         self._has_lost_peer = False
         """Whether a peer has exited since the last commit."""
-        self._is_withholding = False
         self._step_at_last_poll = 0
         self._blocked_polls = 0
         self._last_peers: set[Incarnation] = set()
         """The members of the last quorum that had several, until a checkpoint has made up for their loss."""
         self.ctrl_c = CtrlC()
         self._is_single_rank = joined.group_world_size == 1
+        # ``has_peers`` is also true for a single replica that uses a lighthouse.
         is_only_replica = not manager.has_peers or TrainerSettings.read().num_replica_groups == 1
         state.add_settings(manager.settings)
         with manager.pause_progress("resume"):
@@ -106,7 +116,9 @@ class ManagerCheckpoints:
             self.ctrl_c.install()
         script_exit.watch()
         atexit.register(self._at_exit)
-        if joined.progress_timeout is not None or not manager.has_peers:  # without peers, None is the default
+        # This process can resume, so have the launcher restart it if it hangs. With peers, the user can opt
+        # out with ``progress_timeout=None``. Without peers, None is just the default.
+        if joined.progress_timeout is not None or not manager.has_peers:
             set_hang_timeout(self, max(joined.timeout.total_seconds(), joined.progress_timeout_s))
         if manager.has_peers:
             manager.on_failure(self._on_peer_exit)
@@ -120,7 +132,7 @@ class ManagerCheckpoints:
             self._manager.settings.report()
         is_interrupted = self.snapshots.step_ended(self.state.step)
         if is_interrupted or (self._is_single_rank and self.ctrl_c.is_pending):
-            step = self.state.step if self._can_save_live_state else None
+            step = self.state.step if self._savable is _Savable.LIVE_STATE else None
             with self._manager.pause_progress("checkpoint"):
                 self.ctrl_c.save_and_raise(
                     partial(self.snapshots.finish, step, has_failed=False, wait_for_ranks=True)
@@ -129,22 +141,25 @@ class ManagerCheckpoints:
     def before_heal(self) -> None:
         """Let a running copy finish before a peer's state overwrites the tensors."""
         self.snapshots.wait()
-        self._can_save_live_state = False  # until the next commit, because a heal may fail on some ranks
+        if self._savable is _Savable.LIVE_STATE:
+            self._savable = _Savable.LAST_SNAPSHOT
 
     def before_commit(self) -> None:
         """In the first step, release the checkpoint from which the replica has resumed."""
-        # ``has_voted`` refers to ``should_commit``, not to the vote on snapshots.
-        if not self._manager.has_voted():
+        is_first_step = not self._manager.has_voted()
+        if is_first_step:
             self.state.first_step_ended()
             self.snapshots.files.close()
 
     def on_step_ended(self, *, committed: bool, is_writer: bool, is_outvoted: bool = False) -> None:
-        """Vote on whether to save this step, and publish the age of the saved state."""
+        """Have the ranks agree on whether to save this step, and publish the age of the saved state.
+
+        ``is_outvoted`` means that this replica's state differs from that of most replicas.
+        """
         if committed:
             # An outvoted replica is the writer only if no healthy one is left. Until then, a restart of the
             # whole job must not find its state.
-            self._is_withholding = is_outvoted and not is_writer
-            self._can_save_live_state = not self._is_withholding
+            self._savable = _Savable.WITHHELD if is_outvoted and not is_writer else _Savable.LIVE_STATE
             self._has_lost_peer = False
             self._is_writer = is_writer
             self.ctrl_c.step_ended()
@@ -155,7 +170,7 @@ class ManagerCheckpoints:
             self._step_before_restart = 0
         # Ranks notice Ctrl-C at different times, so they vote in order to stop after the same step.
         wants_stop = self.ctrl_c.is_pending and not self._is_single_rank
-        if committed and self._is_withholding:
+        if committed and self._savable is _Savable.WITHHELD:
             self.snapshots.withhold(wants_stop=wants_stop)
         else:
             step = self.state.step if committed else None
@@ -182,14 +197,14 @@ class ManagerCheckpoints:
             and (not failure.left_in_good_order or failure.cause.leave_reason is LeaveReason.FAILED)
             for failure in self._manager.failures()
         )
-        if has_lost_peer or self._step_before_restart:  # a restarted replica does not know its former peers
+        has_just_restarted = bool(self._step_before_restart)
+        if has_lost_peer or has_just_restarted:  # a restarted replica does not know its former peers
             self._last_peers = set()
             self.snapshots.request_checkpoint()
 
     def discard_state(self) -> None:
         """Keep this rank's state, which differs from the majority's, from being saved or resumed."""
-        self._is_withholding = True
-        self._can_save_live_state = False
+        self._savable = _Savable.WITHHELD
         self.snapshots.discard()
         self.snapshots.retract_checkpoint()
 
@@ -203,13 +218,14 @@ class ManagerCheckpoints:
             return
         self.is_open = False
         # With None, only an existing snapshot is written.
-        step = self.state.step if self._can_save_live_state else None
+        step = self.state.step if self._savable is _Savable.LIVE_STATE else None
         atexit.unregister(self._at_exit)
         set_hang_timeout(self, 0.0)
         if not has_failed:
             self._manager.settings.report()
         elif self.ctrl_c.is_pending and step is not None and not self._has_provisional_updates:
-            # Ctrl-C may have ended the workers of the script's own loader.
+            # Ctrl-C also kills the workers of the script's own ``DataLoader``, which makes the loop raise.
+            # The weights are intact, so save them as after a stop. The other ranks may not get here.
             has_failed = False
             waits = False
             warn_of_unfinished_step(step)
@@ -262,7 +278,7 @@ class ManagerCheckpoints:
             self._blocked_polls += 1
             if self._blocked_polls == BLOCKED_POLLS:
                 why = "the lighthouse is unreachable" if is_unreachable else "no quorum has formed"
-                has_snapshots = self.snapshots.outlives_process and not self._is_withholding
+                has_snapshots = self.snapshots.outlives_process and self._savable is not _Savable.WITHHELD
                 action = "saving the newest snapshot" if has_snapshots else "there is no snapshot to save"
                 if not self._membership.group_rank:
                     _log.warning("Training is not advancing from step %d, and %s; %s", step, why, action)

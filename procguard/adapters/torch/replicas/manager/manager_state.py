@@ -2,12 +2,14 @@
 
 A checkpoint stores these *parts* by name under ``state``, and the counters under ``progress``.
 
-A resume calls ``read_saved`` and ``load``, then ``load_registered`` for each part that the script registers
-later, ``training_begins`` and ``first_step_ended``. ``reader.skeleton`` is the saved state without its
-tensors' data. The data position counts *shares* of ``share_size`` samples (see ``data.batch_order``).
+To save, ``Snapshotter`` calls ``read``, which reads the *live* state. A resume calls ``read_saved`` and
+``load``, then ``load_registered`` for each part that the script registers later, ``training_begins`` and
+``first_step_ended``. ``reader.skeleton`` is the saved state without its tensors' data.
 
-A share is what one replica trains on in one step, so ``progress.batches`` counts shares. With a fixed global
-batch, each step has ``fixed.shares`` of them, however many replicas are alive.
+The running job counts its data position in *shares*, the samples of one replica in one step, which the
+Manager calls ``batches``. A checkpoint counts samples, because the size of a share may change: 100 shares of
+32 are saved as 3,200 samples, and resume as 50 shares of 64. With a fixed global batch, each step has
+``fixed.shares`` shares, however many replicas are alive.
 """
 
 from __future__ import annotations
@@ -118,15 +120,17 @@ class ManagerState:
         self._unregistered_parts = saved.keys() - parts.keys()
         reader.verify({name: saved[name] for name in self._unregistered_parts})
         return {
-            "state": {name: self._read_part(reader, name, parts[name]) for name in parts if name in saved}
+            "state": {
+                name: self._read_saved_part(reader, name, parts[name]) for name in parts if name in saved
+            }
         }
 
     def load(self, resumed: Resumed) -> None:
+        """Apply a checkpoint. To free memory, this removes all but the RNG state from ``resumed.state``."""
         self._resumed = resumed
         self.model.load_model(resumed.state)
         self._load_parts(resumed)  # loading a part may add parameter groups to the optimizer
         self.model.load_optimizer(resumed.state, resumed.reader.skeleton["model"])
-        # Drop the loaded state dicts to free memory for the first step.
         for key in resumed.state.keys() - {"rng"}:
             del resumed.state[key]
 
@@ -145,7 +149,7 @@ class ManagerState:
         parts = self._parts()
         if self._resumed is not None and name in self._unregistered_parts:
             self._unregistered_parts.remove(name)
-            parts[name].load(self._read_part(self._resumed.reader, name, parts[name]))
+            parts[name].load(self._read_saved_part(self._resumed.reader, name, parts[name]))
 
     def training_begins(self) -> None:
         """Restore the RNG state. If it were restored earlier, the script's setup code could change it."""
@@ -171,7 +175,8 @@ class ManagerState:
         This only warns, because a script may load its best or averaged weights to have them saved.
         """
         step = self._final_step
-        if step == self.step and self._resumed is None and self._final_weights != self._sample_weights():
+        is_idle_resume = self._resumed is not None  # the job has resumed, but had no step left to train
+        if step == self.step and not is_idle_resume and self._final_weights != self._sample_weights():
             _log.warning(
                 "The script changed the weights after training, so the checkpoint of step %d holds the "
                 "changed ones. To keep the trained ones, call manager.finish_checkpoints() before the change",
@@ -205,7 +210,7 @@ class ManagerState:
                 parts[name] = replaced_functions
         return parts
 
-    def _read_part(self, reader: Reader, name: str, functions: StateFns) -> Any:
+    def _read_saved_part(self, reader: Reader, name: str, functions: StateFns) -> Any:
         own = functions.save()
         saved = reader.read(("state", name), own, self.model)
         if not self._may_differ or reader.part.replica == self._replica:
@@ -232,13 +237,11 @@ class ManagerState:
         """Restore the counters, and convert the data position to this run's batch size and dataset."""
         samples = saved.get("samples")
         sampler = self._sampler
+        # A checkpoint from a job without replicas has only the step, which stands for one share.
         progress = {"batches_committed": saved["step"]} | saved
         if sampler is not None and samples is not None:
-            before = saved.get("samples_per_epoch")
-            length = sampler.samples_per_epoch
-            if before and length and before != length:  # keep the epoch, and the completed fraction of it
-                samples = _samples_to_batches(samples * length // before, sampler) * sampler.order.share_size
-            shares = _samples_to_batches(samples, sampler)
+            samples = _rescale_to_dataset(samples, saved.get("samples_per_epoch"), sampler)
+            shares = _samples_to_shares(samples, sampler)
             fixed = sampler.global_batch
             if fixed is None:
                 progress |= {"batches_committed": shares, "share_offset": 0}
@@ -263,13 +266,19 @@ def _data_settings(sampler: BatchSchedule) -> dict[str, Any]:
     }
 
 
-def _samples_to_batches(samples: int, sampler: BatchSchedule) -> int:
-    """Convert a sample count to a count of per-replica batches, normally rounding down.
+def _rescale_to_dataset(samples: int, saved_length: int | None, sampler: BatchSchedule) -> int:
+    """If the dataset's length has changed, keep the epoch and the completed fraction of it.
 
-    Here, a batch means all the samples that one replica trains on in one step. An epoch can end in the middle
-    of a batch, so rounding down could move the data position back into an epoch that is already complete. In
-    that case, round up.
+    Sample 2,500 with a length of 1,000 becomes sample 5,000 with a length of 2,000, rounded to whole shares.
     """
+    length = sampler.samples_per_epoch
+    if not saved_length or not length or saved_length == length:
+        return samples
+    return _samples_to_shares(samples * length // saved_length, sampler) * sampler.order.share_size
+
+
+def _samples_to_shares(samples: int, sampler: BatchSchedule) -> int:
+    """Convert a sample count to shares, rounding down unless that would reopen a completed epoch."""
     shares = samples // sampler.order.share_size
     length = sampler.samples_per_epoch
     if length is not None and sampler.order.epochs_before(shares) < samples // length:

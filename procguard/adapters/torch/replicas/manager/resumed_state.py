@@ -9,8 +9,18 @@ training loop made to the hyperparameters or to the script's additional state (s
 ``Manager.register_state_dict_fn``). It does not reload the whole checkpoint, because the script's setup may
 have changed hyperparameters on purpose.
 
-``loader.epochs()`` calls ``epoch_begins``. For a script that counts epochs from 0, ``LoopDriver`` calls
-``on_loop_restarted`` and ``on_epoch_skipped`` instead. In both cases, ``restore`` comes last.
+``loader.epochs()`` calls ``epoch_begins``. For ``range(n)``, which counts from 0 again, ``LoopDriver`` calls
+``on_loop_restarted`` and ``on_epoch_skipped`` instead. ``restore`` comes last. The first step then has these
+hyperparameters::
+
+                      checkpoint in mid-epoch    checkpoint between two epochs
+    loader.epochs()   as after the setup         as after the setup and the top of the epoch
+    range(n)          as in the checkpoint       as in the checkpoint, plus changes after the last skip
+
+With ``range(n)``, the first call comes only after the top of epoch 0 has run. The setup's changes cannot be
+told from that code's, so both are reverted.
+
+The functions at the end, which copy or sample state, also serve ``DiscoveredState`` and ``ManagerState``.
 """
 
 from __future__ import annotations
@@ -61,10 +71,11 @@ class ResumedState:
         self._optimizers = optimizers
         self._is_mid_epoch = is_mid_epoch
         self._parameters = dict(model.named_parameters())
-        self._weights = self._digest_weights()
-        self._resumed_groups = self._copy_groups()
+        self._expected_digests = self._digest_weights()
+        """The model is reloaded if a weight differs from these. If empty, the script's changes are kept."""
+        self._checkpoint_groups = self._copy_groups()
         """The optimizers' hyperparameters as the checkpoint had them."""
-        self._groups: list[dict[str, Any]] = []
+        self._groups_to_restore: list[dict[str, Any]] = []
         """The hyperparameters that ``restore`` sets. If empty, the script's changes are kept."""
         self._registered_state: dict[str, Any] | None = None
         """The state that ``restore`` loads. None until the script's loop has begun."""
@@ -73,14 +84,16 @@ class ResumedState:
 
     def epoch_begins(self) -> None:
         """Take the snapshot. Call after the script's setup, just before ``loader.epochs`` yields an epoch."""
-        if self._registered_state is None:
-            self._restore_weights()
-            self._registered_state = self._copy_registered_state() if self._is_mid_epoch else {}
-            if self._is_mid_epoch:
-                self._groups = self._copy_groups()
-            else:
-                # The code at the top of this epoch runs for the first time, so its changes must stay.
-                self._weights = {}
+        if self._registered_state is not None:  # only the first epoch after the resume counts
+            return
+        self._restore_weights()
+        if self._is_mid_epoch:
+            self._registered_state = self._copy_registered_state()
+            self._groups_to_restore = self._copy_groups()
+        else:
+            # The code at the top of this epoch runs for the first time, so ``restore`` must undo nothing.
+            self._registered_state = {}
+            self._expected_digests = {}
 
     def on_epoch_skipped(self) -> None:
         """Revert hyperparameter changes made while the loop repeated an already completed epoch.
@@ -90,8 +103,8 @@ class ResumedState:
         """
         if self._registered_state is None:
             self._registered_state = self._copy_registered_state()
-        self._restore_groups(self._resumed_groups)
-        self._groups = self._resumed_groups if self._is_mid_epoch else []
+        self._restore_groups(self._checkpoint_groups)
+        self._groups_to_restore = self._checkpoint_groups if self._is_mid_epoch else []
 
     def on_loop_restarted(self) -> None:
         """Reset the hyperparameters if a script that resumed mid-epoch restarts its loop at epoch 0."""
@@ -101,7 +114,7 @@ class ResumedState:
     def restore(self) -> None:
         """Restore the weights, hyperparameters and registered state. Call before the first step."""
         self._restore_weights()
-        self._restore_groups(self._groups)
+        self._restore_groups(self._groups_to_restore)
         parts = self._get_registered_state()
         for key, state in (self._registered_state or {}).items():
             parts[key].load(transform(state, partial(self._on_its_device, key)))
@@ -115,15 +128,15 @@ class ResumedState:
         return dict(zip(dense, digests(list(dense.values())), strict=True))
 
     def _restore_weights(self) -> None:
-        now = self._digest_weights() if self._weights else {}
-        if changed := [name for name, digest in self._weights.items() if digest != now[name]]:
+        now = self._digest_weights() if self._expected_digests else {}
+        if changed := [name for name, digest in self._expected_digests.items() if digest != now[name]]:
             _log.warning(
                 "The script changed %s after the job had resumed, so the model is loaded from the checkpoint "
                 "again. Initialize or load weights before prepare()",
                 format_keys(changed),
             )
             self._reload_model()
-            self._weights = self._digest_weights()
+            self._expected_digests = self._digest_weights()
 
     def _copy_registered_state(self) -> dict[str, Any]:
         return {

@@ -1,17 +1,26 @@
 """``TrainingManager``: the ``Manager`` behind ``prepare`` and the framework integrations.
 
-It passes the events of each step to ``LoopDriver``, ``Verifier`` and ``ManagerCheckpoints``. The state for a
-snapshot or a heal is captured at the start of a step, so it includes changes made after ``optimizer.step()``.
+The base class (``client.manager``) forms quorums, commits steps, and *heals*: it loads a peer's state into a
+replica that is behind. This class adds four helpers, and passes the events of a run to them:
 
-The base class (``client.manager``) runs the step itself. Here, a ``Round`` is one attempt at a step, and
-``self._round`` is the latest, or None before the first. Its ``formed`` future completes with the quorum. A
-*trial* is a round that commits nothing, such as the test of a quarantined replica.
-``self._machine.is_grouped`` means that the replica has several ranks.
+1. ``prepare`` calls ``start_checkpoints``, ``verify_heals`` and ``start_gradient_checks``.
+2. ``start_quorum`` begins a step. ``LoopDriver`` first undoes the effects of a discarded step, and
+   ``ManagerCheckpoints`` takes a snapshot, which thus includes changes made after ``optimizer.step()``.
+3. ``should_commit`` ends the step. ``GradientChecker`` has it repeated if its gradients are doubtful.
+4. ``shutdown`` has ``Verifier`` compare the replicas' weights, writes the final checkpoint, and leaves the
+   job.
 
-``LoopDriver`` keeps the script's loop at the job's step and epoch. ``Verifier`` compares the replicas after a
-heal and at the end. ``GradientChecker`` has steps with doubtful gradients repeated. ``loop_of(self)`` is the
-state that this class shares with the loader, model and optimizer wrappers. In contrast, ``self.loop_state``
-rolls back the schedulers and scalers that the script steps itself.
+These members come from the base class:
+
+- ``_round``: the latest attempt at a step, or None before the first. Its ``formed`` future completes with the
+  quorum. A *trial* is a round that commits nothing, such as the test of a quarantined replica.
+- ``_state``: the counters and the registered state. ``_state_check`` compares its checksum among the
+  replicas.
+- ``_machine.is_grouped``: whether the replica has several ranks.
+- ``confirms_steps``: whether all replicas meet at a barrier before each commit.
+
+``loop_of(self)`` is the state that this class shares with the loader, model and optimizer wrappers. In
+contrast, ``self.loop_state`` rolls back the schedulers and scalers that the script steps itself.
 """
 
 from __future__ import annotations
@@ -89,7 +98,7 @@ class TrainingManager(Manager):
         self.resumed: Any = None
         self.own_parts: set[str] = set()
         self.settings = ScriptSettings()
-        self._was_main = False
+        self._is_main_after_shutdown = False
         self._last_committed: Round | None = None
         if self._checkpoint_options is not None:
             announce_directory(self._checkpoint_options.checkpoint_dir)
@@ -167,9 +176,10 @@ class TrainingManager(Manager):
         It can change after any step, and stays valid after ``shutdown``.
         """
         if self._closed or self._joined_with.group_rank:
-            return self._was_main
+            return self._is_main_after_shutdown
         if self._round is None:
             # A restarted first replica must not claim the role while a running peer has it.
+            # ``_catch_up_quorum`` shows which replicas were training when ``prepare`` ran.
             has_running_peers = self._catch_up_quorum and peers_of(self._catch_up_quorum)
             return not self.has_peers or (self._is_first_replica and not has_running_peers)
         # A peer that has finished training never sees a newer quorum, but all replicas must agree.
@@ -304,7 +314,11 @@ class TrainingManager(Manager):
             self._verifier.verify_final_weights(current, partial(self._all_reduce, "max", timeout), discard)
 
     def start_gradient_checks(self, model: nn.Module, outliers: bool | None, audit_every: int | None) -> None:
-        """Apply ``check_outliers`` and ``audit_every``. ``prepare`` calls this once the model is wrapped."""
+        """Apply ``check_outliers`` and ``audit_every``. ``prepare`` calls this once the model is wrapped.
+
+        With ``outliers=None``, a job with checkpoints looks for outliers, but repeats a step only for one
+        that no data can explain. True, or ``audit_every``, repeats the others too.
+        """
         retries = self._options.max_retries
         # The checks discard up to ``DISCARDS_MAX`` attempts at a step, which must not exhaust
         # ``max_retries``.
@@ -475,29 +489,22 @@ class TrainingManager(Manager):
         if self._closed or self._in_forked_child():
             super().shutdown(wait, finished=finished)
             return
-        # The driver ends the loop with a stop request when a peer finishes. That is a completion, not a stop.
+        # Without ``finished``, ``leave_reason`` goes by the exception in flight and the stop request. The
+        # driver requests a stop when a peer finishes. That is a completion, so first ask without the stop.
         if self.ends_with_peer and leave_reason(finished, StopScope.NONE) is LeaveReason.FINISHED:
             finished = True
         reason = leave_reason(finished, self._machine.stop.scope)
         try:
             self._end_training(is_complete=wait and reason is LeaveReason.FINISHED)
         except ProcGuardError:
-            # Shut down inside this ``except`` block, so that the replica is reported as failed.
+            # Inside this block, ``leave_reason`` sees the error, so the second call skips the final checks
+            # and reports the replica as failed.
             self.shutdown(wait=False)
             raise
-        stops = False
-        if self._checkpoints:
-            stops = self.should_stop() and reason not in (LeaveReason.FINISHED, LeaveReason.FAILED)
-            if stops:
-                self._checkpoints.snapshots.announce_stop()
-            try:
-                self._checkpoints.finish(
-                    has_failed=reason is LeaveReason.FAILED, is_complete=reason is LeaveReason.FINISHED
-                )
-            except ProcGuardError:
-                super().shutdown(wait=False)
-                raise
-        if stops:
+        is_unfinished = reason not in (LeaveReason.FINISHED, LeaveReason.FAILED)
+        exits_as_stopped = bool(self._checkpoints) and self.should_stop() and is_unfinished
+        self._write_final_checkpoint(reason, announces_stop=exits_as_stopped)
+        if exits_as_stopped:
             with suppress(SystemExit):  # from the script's own signal handler
                 super().shutdown(wait, finished=finished)
             raise SystemExit(STOPPED)
@@ -515,11 +522,26 @@ class TrainingManager(Manager):
         self._driver.on_training_ended()
         self._stop_verifying()
         with suppress(ProcGuardError):
-            self._was_main = not self._awaits_quorum() and self.is_main_process
-            # The lighthouse receives this flag when the replica leaves. A framework's own choice takes
-            # precedence.
-            if self._leaves_as_main is None and (self._was_main or not self._awaits_quorum()):
-                self._leaves_as_main = self._was_main
+            # ``is_main_process`` needs the quorum's members, so it would block while a quorum is pending.
+            self._is_main_after_shutdown = not self._awaits_quorum() and self.is_main_process
+            # The lighthouse receives ``_leaves_as_main``, where None means that no election took place. A
+            # framework's own choice (``record_final_writer``) takes precedence.
+            if self._leaves_as_main is None and (self._is_main_after_shutdown or not self._awaits_quorum()):
+                self._leaves_as_main = self._is_main_after_shutdown
+
+    def _write_final_checkpoint(self, reason: LeaveReason, *, announces_stop: bool) -> None:
+        """Write the checkpoint, if the job has any. If that fails, leave the job as failed, and raise."""
+        if not self._checkpoints:
+            return
+        if announces_stop:
+            self._checkpoints.snapshots.announce_stop()
+        try:
+            self._checkpoints.finish(
+                has_failed=reason is LeaveReason.FAILED, is_complete=reason is LeaveReason.FINISHED
+            )
+        except ProcGuardError:
+            super().shutdown(wait=False)
+            raise
 
     def record_final_writer(self, is_elected: bool) -> None:
         """Record a framework's own choice of the replica that saves the final model."""
@@ -541,6 +563,7 @@ class TrainingManager(Manager):
         super()._load(current)
 
     def _load_early(self, state: dict[str, Any]) -> None:
+        """Load the state that a joining replica has fetched from a peer before its first step."""
         if self._checkpoints:
             self._checkpoints.before_heal()
         self.resumed = None

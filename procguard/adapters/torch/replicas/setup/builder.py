@@ -3,6 +3,11 @@
 A front end calls ``connect_ranks`` to initialize ``torch.distributed``, ``detect_parallelism`` and
 ``broadcast`` for its model, ``join`` to create the Manager, and ``loader`` to divide the data. Finally,
 ``start`` loads the state from a checkpoint or a running peer.
+
+After a resume, the rest of the script's setup runs again, and a line such as ``model.apply(init_weights)``
+would overwrite the loaded state. To have the first step undo that, ``prepare`` ends with
+``keep_resumed_state``. Lightning and Transformers call ``before_epoch_hooks`` instead, if they resume within
+an epoch.
 """
 
 from __future__ import annotations
@@ -88,7 +93,7 @@ class ReplicaBuilder:
     ) -> TrainingManager:
         """Create the Manager, which joins the job. Its state checks ignore ``replica_local_keys``.
 
-        Release f66c57f3 searched ``hooks`` for code that repairs gradients. The commit now checks for that.
+        ``hooks`` is ignored, and remains for callers that were written for an older release.
         """
         arguments = self.options.manager_arguments()
         arguments.update(rank=self.rank, world_size=self.ranks)
@@ -98,8 +103,9 @@ class ReplicaBuilder:
         arguments["pg"].confirms_steps = True
         settings = TrainerSettings.read()
         is_named = arguments.get("job_id") or arguments.get("replica_id")
-        # The nodes of one world use the launcher's lighthouse only to meet, so the Manager would ignore it. A
-        # script that names its replicas or splits the world has peers, so pass the address explicitly.
+        # The nodes of one world use the launcher's lighthouse only to meet, so the Manager would ignore it.
+        # But a script has peers if it names its replicas, or splits the world, such as 8 launched ranks into
+        # two replicas of 4. Then pass the address explicitly.
         if (is_named or self.ranks != settings.group_world_size) and has_rendezvous_lighthouse(settings):
             arguments["lighthouse_addr"] = arguments.get("lighthouse_addr") or str(settings.lighthouse)
         manager = TrainingManager(load_state_dict=load, state_dict=save, **arguments)
@@ -133,26 +139,24 @@ class ReplicaBuilder:
     ) -> ElasticLoader:
         """Divide the data among replicas and data-parallel ranks.
 
-        The options override ``seed`` and ``batches_per_step``, and ``global_batch_size`` overrides them.
+        ``seed`` and ``batches_per_step`` are the front end's defaults, which the user's options override. In
+        contrast, a ``global_batch_size`` given here overrides the user's option.
         """
         options: dict[str, Any] = {"seed": seed, "batches_per_step": batches_per_step, **self.options.data}
         if global_batch_size is not None:
             options["global_batch_size"] = global_batch_size
         sampler: Any = getattr(loader, "sampler", None)
+        # The order comes from the first of these: an explicit seed, a ``DistributedSampler``, and the
+        # loader's ``generator``. For the last, ``seed`` stays None.
         seed = options.pop("seed")
-        keeps_order = False
+        follows_sampler = False
         if type(sampler) is DistributedSampler:  # ElasticLoader takes over the sharding of the dataset
-            keeps_order = seed is None and sampler.shuffle
-            seed = sampler.seed if seed is None else seed
+            if seed is None:
+                seed = sampler.seed
+                follows_sampler = sampler.shuffle
             loader = with_sampling(loader, batch_size=loader.batch_size, shuffle=sampler.shuffle)
-        # A seed of None takes the order from the loader's generator, which the replicas share only through
-        # their initial heal.
-        if seed is None and not manager.syncs_at_start and isinstance(loader, DataLoader):
-            if generator_seed(loader) is not None:
-                _log.warning(
-                    "With init_sync=False, replicas cannot share the loader's generator; pass seed instead"
-                )
-            seed = 0
+        if seed is None:
+            seed = _seed_unless_generator_is_shared(manager, loader)
         # A custom batch sampler may already give each rank its own batches, which must not be divided again.
         loader = with_rank_batches(loader, self.parallelism.data_ranks)
         elastic = ElasticLoader(
@@ -164,7 +168,7 @@ class ReplicaBuilder:
             **options,
         )
         # Shuffle as the script's ``DistributedSampler`` would have.
-        if keeps_order and seed is not None and isinstance(elastic.sampler, ElasticSampler):
+        if follows_sampler and seed is not None and isinstance(elastic.sampler, ElasticSampler):
             elastic.sampler.follow(seed, partial(DistributedOrder, len(elastic.dataset)))
         elif seed is None and manager.order_seed is not None and dist.is_initialized():
             # The seed came from each rank's own generator, but all ranks must divide the same order.
@@ -226,6 +230,19 @@ def reshard(model: nn.Module) -> None:
         raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use fully_shard (FSDP2)")
     for module in fsdp_modules(model):
         module.reshard()
+
+
+def _seed_unless_generator_is_shared(manager: TrainingManager, loader: Any) -> int | None:
+    """Return None if the loader's generator may define the order, or else the default seed.
+
+    Each replica's generator may differ. They agree on one order only if all load the same replica's state
+    before the first commit, which ``init_sync=False`` turns off.
+    """
+    if manager.syncs_at_start or not isinstance(loader, DataLoader):
+        return None
+    if generator_seed(loader) is not None:
+        _log.warning("With init_sync=False, replicas cannot share the loader's generator; pass seed instead")
+    return 0
 
 
 def _init_process_group(device: torch.device, rank: int, ranks: int) -> None:

@@ -25,11 +25,7 @@ SKETCH_BLOCK_NUMEL = 1 << 18
 SNAPSHOT_NUMEL = 8
 CALIBRATION_STEPS = 3
 LOAD_THRESHOLD_FACTOR = 10.0
-"""Detects a replica that loads a checkpoint after training, and therefore is not compared.
-
-The first steps measure the loop's usual change to the weights outside ``optimizer.step()``, such as clamping.
-A much larger change after the last step counts as a load.
-"""
+"""A change after the last step counts as a load if it is this many times the usual one between steps."""
 NONFINITE_SENTINEL = 1e30
 """Stands for NaN or infinity in a sketch, because an infinite sketch means "not compared"."""
 AGREEMENT_FRACTION = 0.02
@@ -65,15 +61,10 @@ class FinalWeights:
         self._names = {id(parameter): name for name, parameter in model.named_parameters()}
         self._optimizers = [getattr(optimizer, "optimizer", optimizer) for optimizer in optimizers]
         """The underlying PyTorch optimizers. Accelerate passes them in wrappers."""
-        self._last_snapshot: tuple[int, list[torch.Tensor]] | None = None
-        self._hooks = [optimizer.register_step_post_hook(self._record) for optimizer in self._optimizers]
-        self._hooks += [optimizer.register_step_pre_hook(self._calibrate) for optimizer in self._optimizers]
-        self._usual_change = _Change(0, 0.0)
-        self._calibrations = 0
+        self._loads = _LoadDetector(self._optimizers)
 
     def close(self) -> None:
-        for hook in self._hooks:
-            hook.remove()
+        self._loads.close()
 
     def compare(
         self,
@@ -90,17 +81,16 @@ class FinalWeights:
         # The maximum of the sketches plus that of their negations is their spread. A replica that is not
         # compared sends -inf.
         sketches = torch.full((2, len(named), 3), -math.inf, dtype=torch.float64, device="cpu")
-        if named and self._is_unchanged_since_training():
-            index = torch.arange(SKETCH_BLOCK_NUMEL, dtype=torch.float64, device="cpu")
-            # Irrational factors give two noise-like vectors that are equal on all replicas, without any RNG.
-            phases = torch.stack([index * index * factor % 1 for factor in (0.6180339887, 0.4142135623)])
-            basis = (math.sqrt(2) * torch.cos(2 * math.pi * phases)).float()
+        if named and self._loads.is_unchanged_since_training():
+            basis = _basis()
             own = torch.stack([_sketch(parameter, basis) for parameter in named.values()])
             sketches = torch.stack([own, -own])
         if (extremes := allreduce_max(sketches.clone())) is None:
             return None
-        spreads = extremes.sum(0).amax(1).tolist()
-        norms = extremes[0, :, 2].tolist()
+        # Both have a row per parameter: the two dot products, and then the norm.
+        highest, negated_lowest = extremes
+        spreads = (highest + negated_lowest).amax(dim=1).tolist()
+        norms = highest[:, 2].tolist()
         errors = list[str]()
         rounding = list[str]()
         for (name, parameter), spread, norm in zip(named.items(), spreads, norms, strict=True):
@@ -111,26 +101,38 @@ class FinalWeights:
         # Two replicas that differ have no majority.
         if not errors or replicas < 3:
             return Differences(errors, rounding)
+        # Each replica fills only its own row, so the maximum acts as an all-gather.
         table = sketches.new_full((replicas, len(named), 3), -math.inf)
         table[replica_rank] = sketches[0]
         gathered = allreduce_max(table)
         tolerances = [tolerance(parameter.dtype, steps) for parameter in named.values()]
         return Differences(errors, rounding, () if gathered is None else outvoted_rows(gathered, tolerances))
 
-    def _snapshot(self) -> tuple[int, list[torch.Tensor]]:
-        """Return the sum of the version counters, and a few values, which also reveal writes to ``.data``."""
-        parameters = parameters_of(*self._optimizers)
-        is_trained = attrgetter("requires_grad")
-        found = [next(filter(is_trained, ordered), None) for ordered in (parameters, reversed(parameters))]
-        ends = [local(parameter).detach() for parameter in found if parameter is not None]
-        values = [end.as_strided((min(SNAPSHOT_NUMEL, end.numel()),), (1,)).clone() for end in ends]
-        return sum(map(internals.version_of, parameters)), values
+
+class _LoadDetector:
+    """Detects a script that loads other weights after training, such as its best ones on the main replica.
+
+    That replica has not diverged, and is not compared. But a loop may also change its weights after every
+    ``optimizer.step()``, as by clamping them. The first steps measure that usual change.
+    """
+
+    def __init__(self, optimizers: Sequence[Any]) -> None:
+        self._optimizers = optimizers
+        self._sample_after_step: tuple[int, list[torch.Tensor]] | None = None
+        self._hooks = [optimizer.register_step_post_hook(self._record) for optimizer in self._optimizers]
+        self._hooks += [optimizer.register_step_pre_hook(self._calibrate) for optimizer in self._optimizers]
+        self._usual_change = _Change(0, 0.0)
+        self._calibrations = 0
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
 
     def _record(self, *arguments: object) -> None:
-        self._last_snapshot = None if torch.compiler.is_compiling() else self._snapshot()
+        self._sample_after_step = None if torch.compiler.is_compiling() else self._sample()
 
     def _calibrate(self, *arguments: object) -> None:
-        is_measurable = not torch.compiler.is_compiling() and self._last_snapshot is not None
+        is_measurable = not torch.compiler.is_compiling() and self._sample_after_step is not None
         if is_measurable and self._calibrations < CALIBRATION_STEPS:
             self._calibrations += 1
             change = self._change_since_step()
@@ -139,11 +141,22 @@ class FinalWeights:
                 max(usual.writes, change.writes), max(usual.distance, change.distance)
             )
 
+    def is_unchanged_since_training(self) -> bool:
+        if self._sample_after_step is None:
+            return False
+        change = self._change_since_step()
+        usual = self._usual_change
+        # The loop's own writes have followed the last step either completely or not at all.
+        has_usual_writes = change.writes in (0, usual.writes)
+        # The limit is infinite if the loop changes the weights' dtype or device, which would hide a load.
+        limit = LOAD_THRESHOLD_FACTOR * usual.distance
+        return has_usual_writes and change.distance <= limit < math.inf
+
     def _change_since_step(self) -> _Change:
         """Return the change since the last optimizer step."""
-        assert self._last_snapshot is not None
-        version_before, before = self._last_snapshot
-        version, now = self._snapshot()
+        assert self._sample_after_step is not None
+        version_before, before = self._sample_after_step
+        version, now = self._sample()
         writes = version - version_before
         kinds_before = [(tensor.dtype, tensor.device) for tensor in before]
         if kinds_before != [(tensor.dtype, tensor.device) for tensor in now]:
@@ -151,15 +164,14 @@ class FinalWeights:
         moved = [(old - new).abs().nan_to_num(0.0).sum() for old, new in zip(before, now, strict=True)]
         return _Change(writes, float(sum(moved)))
 
-    def _is_unchanged_since_training(self) -> bool:
-        if self._last_snapshot is None:
-            return False
-        change = self._change_since_step()
-        usual = self._usual_change
-        return (
-            change.writes in (0, usual.writes)
-            and change.distance <= LOAD_THRESHOLD_FACTOR * usual.distance < math.inf
-        )
+    def _sample(self) -> tuple[int, list[torch.Tensor]]:
+        """Return the sum of the version counters, and a few values, which also reveal writes to ``.data``."""
+        parameters = parameters_of(*self._optimizers)
+        is_trained = attrgetter("requires_grad")
+        found = [next(filter(is_trained, ordered), None) for ordered in (parameters, reversed(parameters))]
+        ends = [local(parameter).detach() for parameter in found if parameter is not None]
+        values = [end.as_strided((min(SNAPSHOT_NUMEL, end.numel()),), (1,)).clone() for end in ends]
+        return sum(map(internals.version_of, parameters)), values
 
 
 def outvoted_rows(table: torch.Tensor, tolerances: Sequence[float]) -> tuple[int, ...]:
@@ -175,6 +187,13 @@ def outvoted_rows(table: torch.Tensor, tolerances: Sequence[float]) -> tuple[int
     # Rows within half the tolerance of the median are within the tolerance of each other.
     differs = is_compared & (distances > limits / 2).any(1)
     return tuple(differs.nonzero().flatten().tolist()) if 2 * agrees.sum() > is_compared.sum() else ()
+
+
+def _basis() -> torch.Tensor:
+    index = torch.arange(SKETCH_BLOCK_NUMEL, dtype=torch.float64, device="cpu")
+    # Irrational factors give two noise-like vectors that are equal on all replicas, without any RNG.
+    phases = torch.stack([index * index * factor % 1 for factor in (0.6180339887, 0.4142135623)])
+    return (math.sqrt(2) * torch.cos(2 * math.pi * phases)).float()
 
 
 def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:

@@ -1,5 +1,7 @@
 """Heals, saves and rolls back the LR schedulers and ``GradScaler`` objects that a script has not registered.
 
+To *heal* is to copy state to a replica that is behind.
+
 An optimizer holds no reference to its schedulers, so they are discovered with ``gc.get_referrers``.
 
 That search is slow, so it runs only at the start, when loaded state has no owner yet, and when the learning
@@ -88,11 +90,15 @@ class DiscoveredState:
         manager.loop_state = self
 
     def resumed(self) -> None:
-        """Have the first step undo a script's fast-forwarding of a scheduler that is already restored."""
+        """Have the first step undo a script's fast-forwarding of a scheduler that is already restored.
+
+        An example is ``for _ in range(manager.current_step()): scheduler.step()`` before the loop.
+        """
         self._needs_rollback = True
         self._snapshot = self._take_snapshot()
 
     def state_replaced(self) -> None:
+        """Forget what ``undo`` would restore, because newly loaded state supersedes it."""
         self._snapshot = None
         self._needs_rollback = False
         self._scaler_snapshots = []
@@ -109,15 +115,25 @@ class DiscoveredState:
         self._snapshot = self._take_snapshot()
 
     def before_update(self) -> None:
-        """Warn if a scheduler has stepped too late for the state that was captured when the step began."""
+        """Warn if a scheduler has stepped too late for the state that was captured when the step began.
+
+        ::
+
+            optimizer.step()
+            optimizer.zero_grad()    # begins the next step, and captures the state
+            scheduler.step()         # too late: a restart from that state loses this call
+
+        In contrast, a loop that steps its scheduler before its optimizer from the first step on is safe,
+        because a restarted script makes that call again.
+        """
         position = self._loop.position
-        # Under ``manager.steps()``, the state is captured at the top of the iteration, so no call is too
-        # late.
+        # In an iteration of ``manager.steps()``, the state was captured at its top, so no call is too late.
         if self._snapshot is None or position.is_in_iteration or not self._has_advanced(self._snapshot):
             return
-        self._schedules_first |= not self._has_stepped  # a restarted script repeats such a call
-        if not self._schedules_first and self._loop.driver.can_restart:
-            self._loop.guesses.on_late_scheduler()
+        if not self._has_stepped:
+            self._schedules_first = True
+        if not self._schedules_first and self._loop.driver.can_restart:  # it has peers or checkpoints
+            self._loop.guesses.on_late_scheduler()  # logs the warning, once
 
     def step_ended(self, *, committed: bool) -> None:
         """Record whether the step committed. Call this before the loop updates its ``GradScaler``."""

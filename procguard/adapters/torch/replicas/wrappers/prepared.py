@@ -186,7 +186,7 @@ class PreparedOptimizer(Optimizer):
             self._prepared_step.discovered.use_scaler(scaler)
         if self.manager.is_in_step():
             for model in self._optimized_models():
-                model.end_failed_step()
+                model.end_failed_step()  # does nothing unless the step has failed
         return super().step(closure)
 
     def step_all(self) -> bool:

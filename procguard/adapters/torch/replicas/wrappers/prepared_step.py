@@ -134,6 +134,8 @@ class PreparedStep:
     def _check_mismatch(self) -> None:
         """Raise on repeated mismatches. Discarding them would silently skip an optimizer's updates."""
         if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
+            # A commit does not reset the count, because replicas that choose their optimizers independently
+            # still agree in many steps.
             self._mismatches += 1
             # Tolerate the first mismatch. It can also mean that a peer has finished training, and is running
             # a different collective to verify the final weights.
