@@ -71,6 +71,7 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
     live = holder if holder is not None and holder.live else None
     if hello.claim is None:
         return _admit_without_incarnation(hello, live)
+    # An incarnation is a pair of epoch and count, so a later one sorts higher, even across lighthouses.
     claimed = hello.claim.incarnation
     if live is not None and _is_same_process(hello, live) and claimed <= live.incarnation:
         return Admission.RESUME if claimed == live.incarnation else Admission.REJOIN
@@ -93,7 +94,8 @@ def _admit_without_incarnation(hello: Hello, live: Member | None) -> Admission:
     """Decide on a new process, or on one that joins again after an eviction.
 
     ``hello.rounds`` counts the sender's earlier quorum requests, so it is 0 for a new process.
-    ``live.prior_requests`` is that count for the first rank of the holder.
+    ``live.prior_requests`` is that count for the first rank of the holder. It is above 0 if that rank has
+    trained, was evicted and has joined again, although the new member has not requested a quorum yet.
     """
     if live is None:
         return Admission.JOIN
@@ -103,11 +105,14 @@ def _admit_without_incarnation(hello: Hello, live: Member | None) -> Admission:
     gathering = bool(live.slots) and not live.has_requested
     is_same_run = live.group_run == hello.group_run
     if gathering and hello.group_rank not in live.slots:
-        # A restarted rank must not join ranks that are in the middle of training. To detect a restart,
-        # compare how many quorum requests the ranks have made: ranks that started together differ by 0 or 1.
-        if live.prior_requests and not hello.rounds and (live.prior_requests > 1 or not is_same_run):
+        # A restarted rank must not share a replica with ranks that are in the middle of training. A count of
+        # 0 against 1 shows no restart, because one rank may just have made its first request sooner.
+        only_sender_is_new = live.prior_requests > 0 and hello.rounds == 0
+        sender_restarted_alone = only_sender_is_new and (live.prior_requests > 1 or not is_same_run)
+        holder_restarted_alone = live.prior_requests == 0 and hello.rounds > 1
+        if sender_restarted_alone:
             return Admission.SUPERSEDE_AND_JOIN
-        if is_same_run and (live.prior_requests or hello.rounds <= 1):
+        if is_same_run and not holder_restarted_alone:
             return Admission.JOIN_GROUP
     # A surviving rank of another start of the group must not displace the holder, even a suspect one.
     if hello.rounds and live.slots and not is_same_run:

@@ -96,7 +96,7 @@ class Core:
         self._outbox = Outbox()
         self.counters = self._outbox.counters
         self._ids = IdSequence(epoch, self._outbox)
-        launches = Launches(options.settings.join_timeout_s, self._outbox)
+        launches = Launches()
         self.members = MemberList(self._ids, self.timers, self._outbox, launches)
         self._leases = Leases(options.settings, self.members, self.timers, self._outbox)
         self._joins = JoinRequests(options, self.members, self._leases, self._ids, self.timers, self._outbox)
@@ -109,7 +109,7 @@ class Core:
         self.rendezvous = RendezvousRequests(
             options.settings, self.members, self._leases, self._ids, self.timers, self._outbox
         )
-        self._leases.should_postpone_eviction = self.rendezvous.should_postpone_eviction
+        self._leases.should_postpone_eviction = self.rendezvous.silent_nodes.should_postpone_eviction
         launchers = Launchers(options.settings.join_timeout_s, self.members, self._ids, self._outbox)
         self.node_list = NodeList(options, launches, self.rendezvous.runs, self._ids, self._outbox, now)
         self._accounts = Accounts(options, self.members.jobs, self.rendezvous.runs, self._outbox)
@@ -311,7 +311,7 @@ class Core:
             jobs = [job for job in self.members.jobs.values() if job.job_id not in self.rendezvous.runs]
             self._health.check(jobs, now)
             self._accounts.expire(now)
-            self.rendezvous.evict_replaceable_nodes(self.node_list.lease, now)
+            self.rendezvous.silent_nodes.evict_replaceable_nodes(self.node_list.lease, now)
             for job in self.members.jobs.values():
                 self._quorums.poll_standing_quorum(job, now)
                 self._quorums.answer_quarantined(job, now)
@@ -335,7 +335,7 @@ class Core:
             self.rendezvous.wait_expired(subject)
         elif timer is Timer.RESTART_LIMIT:
             self.rendezvous.confirm_failure(subject)
-        elif timer is Timer.NODES_RECONNECT or timer is Timer.BACKOFF:
+        elif timer in (Timer.NODES_RECONNECT, Timer.MISSING_NODES, Timer.BACKOFF):
             self.members.mark_changed(subject.job_id)
         elif timer is Timer.RECONNECT:
             self._joins.expire(subject, now)

@@ -1,18 +1,16 @@
 """Handles ``Hello``, the message with which each rank joins a job or reconnects to the lighthouse.
 
-A *member* is a replica group that has joined a job, with one ``Slot`` per rank. A group that restarts becomes
-a new member with a new ID, called its *incarnation*. A *listener* is a rank's monitor process, which
-subscribes to failure notifications under a unique pub/sub topic. ``admission`` decides whether to accept a
-Hello, and this module applies the decision.
+``admission`` decides whether to accept a Hello, and this module applies the decision. For a replica A with
+two ranks:
 
-A restarted lighthouse rebuilds its state from the Hellos of reconnecting members, which report their
-incarnation and their last quorum. The other members of that quorum are *suspect* (possibly failed), and are
-marked as failed unless they reconnect in time.
-
-A *standing quorum* is a quorum that its members reuse across steps.
-
-In a ``Hello``, ``token`` identifies the trainer's process, and ``claim`` is the membership that a
-reconnecting rank wants to keep. Both the trainer and its listener send Hellos for the same rank.
+1. Rank 0 sends a Hello, whose ``token`` identifies its process. A becomes a ``Member`` with a new
+   incarnation, and a ``Slot`` for that rank. Rank 1's Hello adds the second slot.
+2. Each rank's listener sends a Hello too, with the same token and a unique pub/sub ``topic``. It is welcomed
+   once it has subscribed to failure notifications under that topic.
+3. The lighthouse restarts, with a higher epoch and no state. A's next Hello has a ``claim``: the incarnation
+   that it wants to keep, and its last quorum, which included B.
+4. ``_restore_quorum`` adds B as *suspect* (possibly failed). Unless B reconnects in time, ``expire`` marks it
+   as failed.
 """
 
 from __future__ import annotations
@@ -106,15 +104,15 @@ class JoinRequests:
         return max(hello.min_replicas, self._options.min_replicas)
 
     def _admit(self, peer: bytes, hello: Hello, job: Job, now: float) -> None:
-        """Apply the decision of ``admission``. The *holder* is the member that has the sender's replica ID.
+        """Apply the decision of ``admission``. ``existing`` is the member that has the sender's replica ID.
 
         ``REJOIN`` tells the sender that its claim has ended. ``RESUME`` (the same process) and ``JOIN_GROUP``
-        (another rank) keep the holder. The other decisions create a member, with a new incarnation (``JOIN``)
-        or the claimed one (``ADOPT``). Those with ``SUPERSEDE`` first mark the holder as failed.
+        (another rank) keep it. The other decisions create a member, with a new incarnation (``JOIN``)
+        or the claimed one (``ADOPT``). Those with ``SUPERSEDE`` first mark it as failed.
         """
-        holder = job.members.get(hello.replica_id)
-        admitted = admission.admit(hello, holder, job.notices.latest_for(hello.replica_id), self._ids.epoch)
-        rejected = admission.rejection(admitted, hello, holder)
+        existing = job.members.get(hello.replica_id)
+        admitted = admission.admit(hello, existing, job.notices.latest_for(hello.replica_id), self._ids.epoch)
+        rejected = admission.rejection(admitted, hello, existing)
         if rejected:
             self._outbox.send(peer, rejected)
             return
@@ -124,23 +122,13 @@ class JoinRequests:
             self._outbox.send(peer, Rejoin(hello.token, claimed, job.cause_of_end(hello.replica_id, claimed)))
             return
         if admitted in (Admission.SUPERSEDE_AND_JOIN, Admission.SUPERSEDE_AND_ADOPT):
-            assert holder is not None
-            self._members.end(holder, Trigger.SUPERSEDED, Cause(CauseKind.SUPERSEDED), now)
+            assert existing is not None
+            self._members.end(existing, Trigger.SUPERSEDED, Cause(CauseKind.SUPERSEDED), now)
         if admitted in (Admission.RESUME, Admission.JOIN_GROUP):
-            assert holder is not None
-            member = holder
+            assert existing is not None
+            member = existing
         else:
-            # A known token means that the same process rejoins after an eviction.
-            earlier = self._members.by_token.get(hello.token)
-            if job.standing is not None and earlier is not None:
-                job.standing.on_member_rejoin(earlier.member.replica_id, earlier.member.incarnation)
-            member = self._new_member(hello, now)
-            if earlier is not None:
-                # This timeout doubles with each eviction for slow first steps, which a rejoin must not undo.
-                member.health.warmup_timeout_s = earlier.member.health.warmup_timeout_s
-            # Jobs with this prefix are rendezvous of nodes, which track their outcome themselves.
-            if not job.job_id.startswith(JOB_PREFIX):
-                self._members.launches.joined(job, member, hello, earlier.member if earlier else None)
+            member = self._join(job, hello, now)
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
         self._update_slot(slot, hello, peer)
         self._leases.grant(slot, now)
@@ -152,6 +140,21 @@ class JoinRequests:
             self._restore_quorum(job, hello.claim.quorum, member, now)
         self._members.mark_changed(job.job_id)
         self._welcome(peer, hello, member)
+
+    def _join(self, job: Job, hello: Hello, now: float) -> Member:
+        """Create a member, carry over what is known of its process, and assign it to a launch."""
+        # A known token means that the same process rejoins after an eviction.
+        earlier = self._members.by_token.get(hello.token)
+        if job.standing is not None and earlier is not None:
+            job.standing.on_member_rejoin(earlier.member.replica_id, earlier.member.incarnation)
+        member = self._new_member(hello, now)
+        if earlier is not None:
+            # This timeout doubles with each eviction for slow first steps, which a rejoin must not undo.
+            member.health.warmup_timeout_s = earlier.member.health.warmup_timeout_s
+        # Jobs with this prefix are rendezvous of nodes, which track their outcome themselves.
+        if not job.job_id.startswith(JOB_PREFIX):
+            self._members.launches.joined(job, member, hello, earlier.member if earlier else None)
+        return member
 
     def _new_member(self, hello: Hello, now: float) -> Member:
         """Add a member. A reconnecting member keeps its incarnation."""
@@ -186,28 +189,6 @@ class JoinRequests:
             self._start_reconnect_timer(member, now)
         return slot
 
-    def _update_slot(self, slot: Slot, hello: Hello, peer: bytes) -> None:
-        """Update a rank from a Hello, unless the Hello comes from a stale listener.
-
-        Each listener has its own connection, so a Hello can arrive after its sender has exited and been
-        replaced. A Hello carries the address to which the group's other ranks connect, and a stale address
-        must not overwrite the current one.
-        """
-        # Only a listener's Hello has a topic, and only a live listener is subscribed to it.
-        if hello.topic:
-            is_subscribed = hello.topic in self._subscribed_topics
-            current_is_subscribed = slot.topic in self._subscribed_topics
-            if any(listener.topic == hello.topic for listener in slot.previous_listeners):
-                if is_subscribed and not current_is_subscribed:
-                    self._restore_listener(slot)
-                return
-            if current_is_subscribed and not is_subscribed:
-                return
-            self._members.set_topic(slot, hello.topic)
-        slot.update(hello, peer)
-        if hello.group_address:
-            slot.member.group_address = hello.group_address
-
     def _restore_listener(self, slot: Slot) -> None:
         """Fall back to a previous listener of this rank, if one is still subscribed.
 
@@ -223,6 +204,29 @@ class JoinRequests:
                 slot.listener_peer = listener.peer
                 slot.member.group_address = listener.group_address or slot.member.group_address
                 return
+
+    def _update_slot(self, slot: Slot, hello: Hello, peer: bytes) -> None:
+        """Update a rank from a Hello, unless the Hello comes from a stale listener.
+
+        Each listener has its own connection, so a Hello can arrive after its sender has exited and been
+        replaced. A Hello carries the address to which the group's other ranks connect, and a stale address
+        must not overwrite the current one.
+        """
+        # Only a listener's Hello has a topic, and only a live listener is subscribed to it.
+        if hello.topic:
+            is_subscribed = hello.topic in self._subscribed_topics
+            current_is_subscribed = slot.topic in self._subscribed_topics
+            was_replaced = any(listener.topic == hello.topic for listener in slot.previous_listeners)
+            if was_replaced:
+                if is_subscribed and not current_is_subscribed:
+                    self._restore_listener(slot)
+                return
+            if current_is_subscribed and not is_subscribed:
+                return  # the sender has exited, or else ``subscribed`` applies its Hello later
+            self._members.set_topic(slot, hello.topic)
+        slot.update(hello, peer)
+        if hello.group_address:
+            slot.member.group_address = hello.group_address
 
     def _welcome(self, peer: bytes, hello: Hello, member: Member) -> None:
         """Send ``Welcome``. If the recipient is a listener, first wait for its subscription.
@@ -263,9 +267,18 @@ class JoinRequests:
     # --- recovery after a lighthouse restart
 
     def _restore_quorum(self, job: Job, quorum: QuorumClaim, reporter: Member, now: float) -> None:
-        """Restore the quorum that ``reporter`` was in before the restart, unless a newer one is known."""
-        if not reporter.has_requested and reporter.launch is not None and not reporter.launch.has_trained:
-            # The reporter was in a quorum, so it holds training state that a rollback should wait for.
+        """Restore the quorum that ``reporter`` was in before the restart.
+
+        Members may report different quorums. Compared with the one that is known, this one is:
+
+        - older: its members must stop using it.
+        - of the same ID: it has the same members, so only keep the later ``formation``. That field numbers
+          the standing quorums, and is 0 for a single-step quorum.
+        - newer: it replaces the known one, and its other members are awaited.
+        """
+        is_first_report = not reporter.has_requested
+        if is_first_report and reporter.launch is not None and not reporter.launch.has_trained:
+            # The reporter was in a quorum, so the job should wait for its state before using an older one.
             reporter.launch.holders[reporter.replica_id] = reporter
         reporter.has_requested = True
         known = job.last_quorum or QuorumClaim(QuorumId(0, 0), ())
@@ -273,16 +286,13 @@ class JoinRequests:
         if quorum.quorum_id.epoch >= self._ids.epoch:
             return
         if quorum.quorum_id < known.quorum_id:
-            self._invalidate(job, quorum)
+            self._invalidate_if_standing(job, quorum)
             return
         if quorum.quorum_id == known.quorum_id:
-            # ``formation`` numbers the standing quorums, which can share an ID. It is 0 for a single-step
-            # quorum.
             if quorum.formation > known.formation:
                 self._set_last_quorum(job, quorum, now)
             return
-        if known.formation:
-            self._invalidate(job, known)
+        self._invalidate_if_standing(job, known)
         job.is_quorum_restored = True
         job.is_restored_quorum_invalid = False
         job.formed_at = now
@@ -301,7 +311,7 @@ class JoinRequests:
             # quorum.
             job.standing.is_departure_published = any(job.has_ended(*member) for member in quorum.members)
 
-    def _invalidate(self, job: Job, quorum: QuorumClaim) -> None:
+    def _invalidate_if_standing(self, job: Job, quorum: QuorumClaim) -> None:
         """Make the members of an outdated standing quorum stop using it immediately."""
         if quorum.formation:
             job.notices.regroup(Regroup(quorum.quorum_id, quorum.formation, at_step=0, is_over=True))
@@ -313,16 +323,16 @@ class JoinRequests:
 
         If the group has since restarted, only publish a failure notification for ``incarnation``.
         """
-        holder = job.members.get(replica_id)
+        existing = job.members.get(replica_id)
         superseded = Cause(CauseKind.SUPERSEDED)
-        if holder is not None and holder.live:
-            if holder.incarnation > incarnation:
+        if existing is not None and existing.live:
+            if existing.incarnation > incarnation:
                 job.notices.add(Notice(replica_id, incarnation, superseded, 0))
                 return
-            if holder.incarnation == incarnation or holder is reporter:
+            if existing.incarnation == incarnation or existing is reporter:
                 return
-            self._members.end(holder, Trigger.SUPERSEDED, superseded, now)
-        if holder is None and len(job.members) >= admission.MEMBERS_MAX:
+            self._members.end(existing, Trigger.SUPERSEDED, superseded, now)
+        if existing is None and len(job.members) >= admission.MEMBERS_MAX:
             return
         absent = Member(job.job_id, replica_id, incarnation, MemberState.SUSPECT, now)
         absent.has_requested = True

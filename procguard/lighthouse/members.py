@@ -142,6 +142,7 @@ class Slot:
     topic: bytes = b""
     """The listener's private pub/sub topic. The end of that subscription shows that it has disconnected."""
     previous_listeners: deque[ListenerInfo] = field(default_factory=lambda: deque(maxlen=LISTENERS_KEPT_MAX))
+    """Replaced listeners. Hellos can arrive out of order, so one of them may really be the current one."""
     suspect: bool = False
     min_timeout_s: float = 0.0
     """A lower bound for this rank's heartbeat timeout."""
@@ -406,7 +407,7 @@ class Job:
                 self._describe_restored_quorum(step, now)
             else:
                 self.feed(now).commit(step, progress.full_size, now)
-            self.health.dropout = None
+            self.health.dropout = None  # the job has recovered from the last loss of a replica
 
     def _describe_restored_quorum(self, step: int, now: float) -> None:
         """Add the previous lighthouse's last quorum to the event feed.
@@ -438,6 +439,7 @@ class Job:
         if progress.has_started:
             self._record_commit(step, now)
         elif member.answer is None and self.last_quorum is not None:
+            # This is the first step seen after a lighthouse restart. It is the baseline, not a new commit.
             progress.resume(step, len(self.last_quorum.members), now)
 
     def record_end(self, member: Member, notice: Notice, now: float) -> None:

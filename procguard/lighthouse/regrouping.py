@@ -3,7 +3,7 @@
 A replica that spans several nodes has consecutive node ranks, and trains only if all of them have a node.
 
 For example, if two replicas of two nodes each lose one node, neither can train. Moving one survivor to the
-other replica's vacant rank lets that replica continue. ``NodeList`` calls ``moves`` when there is no spare.
+other replica's vacant rank lets that replica continue. ``NodeRanks`` calls ``moves`` when there is no spare.
 """
 
 from __future__ import annotations

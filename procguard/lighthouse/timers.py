@@ -53,6 +53,8 @@ class Timer(IntEnum):
     """
     NODES_RECONNECT = auto()
     """Waits for the nodes of the last elastic rendezvous to reconnect after a lighthouse restart."""
+    MISSING_NODES = auto()
+    """Gives the nodes of that rendezvous that are still missing their keep-alive timeout."""
     SETTLE = auto()
     """The grace period after a lighthouse restart, during which members may still be reconnecting."""
     BEACON = auto()
@@ -63,7 +65,9 @@ class Timer(IntEnum):
 
 _MEMBER_TIMERS = (Timer.RECONNECT, Timer.REQUEST)
 _SLOT_TIMERS = (Timer.GRACE, Timer.STOPPED, Timer.STALLED)
-_RECONNECT_TIMERS = frozenset({Timer.RECONNECT, Timer.RESTORED_QUORUM, Timer.NODES_RECONNECT, Timer.SETTLE})
+_RECONNECT_TIMERS = frozenset(
+    {Timer.RECONNECT, Timer.RESTORED_QUORUM, Timer.NODES_RECONNECT, Timer.MISSING_NODES, Timer.SETTLE}
+)
 
 
 class Timers:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from procguard.lighthouse.events import BatchEnded, Log, Publish, SendMessage
-from procguard.lighthouse.quorum import requests
+from procguard.lighthouse.quorum import requests, rules
 from procguard.lighthouse.quorum.rules import Formed, Waiting
 from procguard.wire.divergence import StateChecksum, append_checksum
 from procguard.wire.messages import (
@@ -88,7 +88,7 @@ class TestForming:
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         decisions: list[Formed | Waiting] = []
-        real = requests.decide
+        real = rules.decide
 
         def recording_decide(*situation: Any) -> Formed | Waiting:
             decisions.append(real(*situation))
@@ -96,7 +96,7 @@ class TestForming:
 
         names = [f"r{number:03d}" for number in range(200)]
         scenario = scenario_of(*names)
-        monkeypatch.setattr(requests, "decide", recording_decide)
+        monkeypatch.setattr(rules, "decide", recording_decide)
         for name in names:
             scenario.request_quorum(name)
         # Of the 200 requests, only the first one and the one that completes a majority are evaluated.

@@ -1,31 +1,30 @@
 """The health checks that the lighthouse (the quorum server) runs periodically and when a quorum forms.
 
-A *member* is a replica that has joined a job. It *heals* by loading the training state from a peer. The *data
-path* is the network that collectives use, and a *probe* tests it by having ranks connect to their peers. A
-*quarantined* member is kept out of quorums. It runs *trial steps* on its own, which never commit.
+Suppose that replica (*member*) B keeps making steps fail. For each quorum, ``QuorumRequests`` calls:
 
-For each quorum, ``quorum.requests`` calls ``on_quorum_request``, ``eligible``, ``admit``, ``directive`` and
-``on_quorum_formed``, in this order. ``admit`` runs the *review*, which assigns the blame for the last step
-from the members' step reports. ``Core`` calls ``check`` periodically.
+1. ``on_quorum_request``, which keeps each member's report on its last step. ``member.request`` is set until
+   the member is answered, and ``member.answer`` is the last quorum that it has received.
+2. ``eligible`` and ``admit``. The latter runs the *review* of those reports, which quarantines B after a few
+   failures. B then runs *trial steps* alone, which never commit. If the job cannot spare B, and B's errors or
+   NaNs suggest a corrupt state, the review sets ``must_heal`` instead. This *forced heal* makes B load a
+   peer's state, although it is not behind.
+3. ``directive`` and ``on_quorum_formed``.
 
-A *slot* here is one rank of a member, and ``member.request`` is set while the member waits for a quorum.
-``job.health.quorum`` is the last quorum that this lighthouse has formed, whereas ``job.last_quorum`` may also
-be one that the members have reported after a lighthouse restart.
+Between quorums, ``Core`` calls ``check``, which looks for slow members, broken links, stalls and hangs.
+
+A *slot* is one rank of a member. ``job.health.quorum`` is the last quorum that this lighthouse has formed,
+whereas ``job.last_quorum`` may also be one that the members have reported after a lighthouse restart.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import Enum, auto
-from functools import partial
 from itertools import count
-from statistics import median_low
-from weakref import WeakKeyDictionary
 
 from procguard.lighthouse.events import Outbox
-from procguard.lighthouse.health.aborts import abort_if_drained, abort_if_failed, abort_if_link_broken
+from procguard.lighthouse.health.aborts import abort_if_failed
 from procguard.lighthouse.health.assessment import (
     Assessment,
     assess,
@@ -35,19 +34,17 @@ from procguard.lighthouse.health.assessment import (
     quorum_members,
     stall_cost_s,
 )
-from procguard.lighthouse.health.attribution import Blame, Fault, Link
+from procguard.lighthouse.health.data_path import DataPath
 from procguard.lighthouse.health.hangs import evict_hung
-from procguard.lighthouse.health.probes import Probes, confirmed_failures, ring_pairs
+from procguard.lighthouse.health.outliers import mark_outliers
+from procguard.lighthouse.health.probes import Probes
 from procguard.lighthouse.health.quarantine import (
     Quarantines,
-    can_continue,
-    can_force_heal,
     in_quarantine,
     sole_state_holder,
 )
 from procguard.lighthouse.health.records import HealthOptions, Stall
-from procguard.lighthouse.health.review import Review, nonfinite_blames
-from procguard.lighthouse.health.stragglers import SLOWDOWN_TO_RECOVER, find_stragglers, worth_evicting
+from procguard.lighthouse.health.review import Review
 from procguard.lighthouse.incidents.feed_events import add_quorum, add_stall
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
@@ -56,7 +53,6 @@ from procguard.lighthouse.timers import Timer, Timers
 from procguard.wire.diagnosis_messages import Diagnose, Diagnosis, Vitals
 from procguard.wire.messages import (
     Directive,
-    Failure,
     Participant,
     Quorum,
     Reason,
@@ -64,26 +60,8 @@ from procguard.wire.messages import (
 )
 from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 
-BLOCKED_S = 0.4
-"""The data path is probed once all members have been blocked for this long."""
-OVERDUE_S = 2.0
-OVERDUE_MULTIPLIER = 3.0
-"""A step is overdue after ``max(OVERDUE_S, OVERDUE_MULTIPLIER * usual step time)`` seconds.
-
-An overdue step triggers a probe even if some ranks report that they are still computing. Such a rank may
-actually be blocked in a collective on its GPU.
-"""
-PROBE_ROUNDS_MAX = 8
-"""The maximum number of probes per step.
-
-A rank does not accept connections during a collective, so unlimited probes could fill its listen backlog.
-"""
-PROBE_PAUSE_S = 0.5
-HEAL_COOLDOWN_S = 1.0
-"""No probe starts if a heal has made progress this recently, because a heal may saturate the network."""
-STRAGGLING_S = 5.0
-STRAGGLING_STEPS = 30
-"""A member must be a straggler for at least this many seconds and this many steps before it is evicted."""
+TRIAL_PAUSE_S = 0.4
+"""How long a quarantined member waits for each trial step."""
 STACK_TRACE_REQUEST_ID = 0
 """The reserved request ID that makes a ``Diagnose`` message ask for a stack trace instead of a probe."""
 _ALERTING = (HealthState.STALLED, HealthState.DEGRADED)
@@ -96,18 +74,6 @@ class Deferral(Enum):
     """Steps have failed repeatedly, so the next quorum is delayed."""
     MEMBERS_CHANGED = auto()
     """A member was quarantined or readmitted, so the participants must be selected again."""
-
-
-@dataclass
-class _ProbeState:
-    """The state of a job's probing in the current step. It is reset when the job's commit count changes."""
-
-    commits: int = 0
-    rounds: int = 0
-    """The number of completed probes. Each one doubles the pause before the next."""
-    next_at: float = 0.0
-    is_running: bool = False
-    failed: frozenset[Link] = frozenset()
 
 
 class HealthMonitor:
@@ -132,7 +98,7 @@ class HealthMonitor:
         self._probes = Probes(outbox, count((epoch << 20) + 1).__next__)
         self._quarantines = Quarantines(options, members, self._probes, outbox)
         self._review = Review(options, self._quarantines, outbox)
-        self._probing: WeakKeyDictionary[Job, _ProbeState] = WeakKeyDictionary()
+        self._data_path = DataPath(options, self._probes, outbox)
 
     def on_quorum_request(
         self, job: Job, member: Member, participant: Participant, now: float
@@ -143,11 +109,13 @@ class HealthMonitor:
         if report is not None:
             participant = Participant(*participant[:-1])  # ``report`` is the last field
         # ``round`` numbers a member's requests, so a resent request has the same value.
-        is_new = record.request is None or record.request.round != participant.round
-        if is_new and record.must_heal and record.request is not None:
+        is_new = record.last_request is None or record.last_request.round != participant.round
+        if is_new and record.must_heal and record.last_request is not None:
             # A forced heal stays due until the member reports a heal, or moves to another step.
-            record.must_heal = participant.step == record.request.step and not (report and report.has_healed)
-        record.request = participant
+            record.must_heal = participant.step == record.last_request.step and not (
+                report and report.has_healed
+            )
+        record.last_request = participant
         record.report = report
         if is_new:
             record.asked_at = now
@@ -248,9 +216,8 @@ class HealthMonitor:
         health.formed_at = now
         health.is_reviewed = False
         health.is_aborted = False
-        if has_failed and job in self._probing:
-            # Only a commit resets the count, so a step that keeps failing would otherwise run out of probes.
-            self._probing[job].rounds = min(1, self._probing[job].rounds)
+        if has_failed:
+            self._data_path.on_failed_step(job)
 
     def trial_directive(self, member: Member) -> Directive:
         """Return the ``Directive`` that tells a quarantined member to run a trial step or to exit."""
@@ -278,113 +245,14 @@ class HealthMonitor:
         for job in jobs:
             members = quorum_members(job)
             job.health.progress.configured_size = configured_size(job)
-            self._find_outliers(job, members, now)
+            mark_outliers(job, members, self._options, now)
             self._quarantines.check(job, now)
-            self._check_data_path(job, members, now)
+            self._data_path.check(job, members, now)
             self._record_assessment(job, assess(job, now), now)
             evict_hung(job, members, self._members, now)
 
     def refresh_stragglers(self, job: Job, now: float) -> None:
-        self._find_outliers(job, quorum_members(job), now)
-
-    def _find_outliers(self, job: Job, members: Sequence[Member], now: float) -> None:
-        """Find stragglers and members with non-finite gradients, and mark those to quarantine next."""
-        progress = job.health.progress
-        times = {member.replica_id: seconds for member in members if (seconds := member.compute_s)}
-        known = {member.replica_id for member in members if member.health.straggler}
-        found = find_stragglers(times, progress.step_s or 0.0, known)
-        for member in members:
-            member.health.straggler = found.get(member.replica_id)
-            if member.replica_id not in known:
-                member.health.straggler_since = now, progress.commits
-        # A limit of 0 disables quarantines.
-        limit = self._options.quarantine_after
-        blamed = nonfinite_blames({m.replica_id: m.nonfinite_steps for m in members}, limit)
-        if self._options.evict_stragglers and found and len(times) == len(members):
-            # To be readmitted, a straggler must compute its trial steps within this limit.
-            limit_s = SLOWDOWN_TO_RECOVER * median_low(times.values())
-            for name in worth_evicting(times, found, progress.step_s or 0.0, len(members) - job.min_replicas):
-                since, commits = job.members[name].health.straggler_since
-                if (
-                    name in found
-                    and now - since >= STRAGGLING_S
-                    and progress.commits - commits >= STRAGGLING_STEPS
-                ):
-                    reason = f"it is a straggler ({found[name].factor:.1f}x the median compute time)"
-                    blamed[name] = Blame(Fault.STRAGGLER, reason, compute_limit_s=limit_s)
-        for member in members:
-            blame = blamed.get(member.replica_id) if limit else None
-            others = [m for m in members if m is not member] if blame else []
-            is_safe = blame and (can_continue(job, others) or can_force_heal(member, blame, others, now))
-            # This ends a standing quorum, so set it only if the next review can quarantine or heal the
-            # member.
-            member.health.eviction = blame if is_safe else None
-
-    def _check_data_path(self, job: Job, members: Sequence[Member], now: float) -> None:
-        """Abort a step that cannot complete, and probe the network if the members seem to be blocked."""
-        health = job.health
-        progress = job.health.progress
-        if len(members) < 2 or health.quorum is None:
-            return
-        probing = self._probing.setdefault(job, _ProbeState())
-        if probing.commits != progress.commits:
-            probing.commits = progress.commits
-            probing.rounds = 0
-            probing.next_at = 0.0
-            probing.failed = frozenset()
-        if self._options.quarantine_after:
-            abort_if_link_broken(job, members, self._outbox)
-        # Members legitimately wait during a heal, so a wait is then not a reason to abort or probe.
-        is_transferring = bool(healing_replicas(job, members, now, HEAL_COOLDOWN_S))
-        if not is_transferring:
-            abort_if_failed(job, members, now - BLOCKED_S, self._outbox)
-            abort_if_drained(job, members, now, self._outbox)
-        if probing.is_running or now < probing.next_at or probing.rounds >= PROBE_ROUNDS_MAX:
-            return
-        if self._should_probe(job, members, now) and not is_transferring:
-            probing.is_running = True
-            self._probes.start(
-                ring_pairs(members), partial(self._on_probe_result, job, members, progress.commits), now
-            )
-
-    def _should_probe(self, job: Job, members: Sequence[Member], now: float) -> bool:
-        progress = job.health.progress
-        failures = [member.health.report.failure for member in members if member.health.report]
-        # ``LOCAL`` is an error in a member's own training loop. Without one, repeated failures suggest the
-        # network.
-        if progress.failed_in_a_row > 1 and Failure.LOCAL not in failures:
-            return True
-        waiting = [member for member in members if not busy_ranks(member)]
-        # Members that wait for the lighthouse are not using the data path.
-        if all(member.request for member in members):
-            return False
-        quiet_s = min(progress.gap_s(now), now - job.health.formed_at)
-        if len(waiting) == len(members):
-            return quiet_s >= BLOCKED_S
-        return progress.has_committed and quiet_s >= max(
-            OVERDUE_S, OVERDUE_MULTIPLIER * (progress.step_s or 0)
-        )
-
-    def _on_probe_result(
-        self, job: Job, probed: Sequence[Member], commits: int, failed: frozenset[Link] | None, now: float
-    ) -> None:
-        probing = self._probing[job]
-        probing.is_running = False
-        if commits != job.health.progress.commits or not set(quorum_members(job)) <= set(probed):
-            # Discard the result if a step has committed or a member has joined since the probe began.
-            # Deciding which end of a bad link to blame requires results for all current members.
-            return
-        probing.next_at = now + PROBE_PAUSE_S * 2**probing.rounds
-        probing.rounds += 1
-        if failed is not None:  # None means that the probe was inconclusive
-            job.health.failed_links = confirmed_failures(failed, probing.failed)
-            job.health.probed_commits = commits
-            if failed and not job.health.failed_links:
-                # A single failed connection may be a brief outage, so repeat the probe now to confirm it.
-                probing.next_at = now
-            probing.failed = failed
-            if self._options.quarantine_after:
-                abort_if_link_broken(job, quorum_members(job), self._outbox)
+        mark_outliers(job, quorum_members(job), self._options, now)
 
     def _record_assessment(self, job: Job, assessment: Assessment, now: float) -> None:
         """Update the job's history and stall record, and post an alert if its health has changed."""
@@ -423,27 +291,12 @@ class HealthMonitor:
     def _track_stall(self, job: Job, assessment: Assessment, now: float) -> None:
         """Open or update the incident of a stall, and request a stack trace from the awaited replica."""
         health = job.health
-        name = assessment.waited_for[0] if assessment.waited_for else ""
         if health.stall is None:
-            gap_s = health.progress.gap_s(now)
-            began_at = now - gap_s if gap_s > health.progress.stall_after_s else now
-            stalls = [incident for incident in health.incidents if incident.kind is HealthIncidentKind.STALL]
-            if stalls:
-                # Two stalls without a commit between them must not overlap.
-                began_at = max(began_at, stalls[-1].ended_at or now)
-            incident = health.add_incident(
-                HealthIncidentKind.STALL, assessment.culprit, assessment.reason, began_at
-            )
-            if job.live():
-                add_stall(job, assessment.culprit, assessment.reason, now)
-            # Record the job's running time and its losses so far. ``stall_cost_s`` takes the differences, so
-            # that time that is charged to a failure during the stall is not counted twice.
-            cost = job.incidents.cost(now)
-            observed_s = job.incidents.observed_s(began_at)
-            health.stall = Stall(incident, observed_s, cost.seconds_settled or 0.0)
+            health.stall = _begin_stall(job, assessment, now)
         health.stall.incident.reason = clipped(assessment.reason)
         health.stall.incident.replica_id = health.stall.incident.replica_id or assessment.culprit
-        member = job.members.get(name)
+        awaited = assessment.waited_for[0] if assessment.waited_for else ""
+        member = job.members.get(awaited)
         # A member without a step report runs an earlier release, which does not know ``Diagnose``.
         if member is not None and member.health.report is not None:
             for slot in busy_ranks(member)[:1]:
@@ -476,5 +329,26 @@ class HealthMonitor:
     def due_for_trial(self, job: Job, now: float) -> list[Member]:
         """Return the quarantined members that have waited long enough for their next trial step."""
         return [
-            m for m in in_quarantine(job) if m.request is not None and now - m.health.asked_at >= BLOCKED_S
+            m
+            for m in in_quarantine(job)
+            if m.request is not None and now - m.health.asked_at >= TRIAL_PAUSE_S
         ]
+
+
+def _begin_stall(job: Job, assessment: Assessment, now: float) -> Stall:
+    """Open the incident of a stall. If commits have stopped, it dates from the last one."""
+    health = job.health
+    gap_s = health.progress.gap_s(now)
+    began_at = now - gap_s if gap_s > health.progress.stall_after_s else now
+    stalls = [incident for incident in health.incidents if incident.kind is HealthIncidentKind.STALL]
+    if stalls:
+        # Two stalls without a commit between them must not overlap.
+        began_at = max(began_at, stalls[-1].ended_at or now)
+    incident = health.add_incident(HealthIncidentKind.STALL, assessment.culprit, assessment.reason, began_at)
+    if job.live():
+        add_stall(job, assessment.culprit, assessment.reason, now)
+    # Record the job's running time and its losses so far. ``stall_cost_s`` takes the differences, so
+    # that time that is charged to a failure during the stall is not counted twice.
+    cost = job.incidents.cost(now)
+    running_s = job.incidents.observed_s(began_at)
+    return Stall(incident, running_s, prior_loss_s=cost.seconds_settled or 0.0)

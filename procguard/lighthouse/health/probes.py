@@ -81,10 +81,10 @@ class Probes:
         """Start a round for these (source, target) pairs. Pairs that do not support probes are skipped."""
         probe_round = _ProbeRound(set(), on_done, now + ROUND_TIMEOUT_S)
         for source, target in pairs:
-            if not (can_probe(source) and can_probe(target) and target.health.request):
+            if not (can_probe(source) and can_probe(target) and target.health.last_request):
                 continue
             probe_round.members |= {source, target}
-            for slot, rank in zip(_ranks(source), target.health.request.ranks, strict=False):
+            for slot, rank in zip(_ranks(source), target.health.last_request.ranks, strict=False):
                 peers = probe_round.pending.setdefault(slot, {})
                 if len(peers) < PROBE_TARGETS_MAX:
                     peers[rank.handle] = target.replica_id

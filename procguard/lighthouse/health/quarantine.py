@@ -1,20 +1,21 @@
 """Keeps faulty replicas (*members*) out of a job's quorums, and readmits them once they have recovered.
 
-A quarantine takes effect only when a new quorum forms. All other members are waiting for that quorum, so the
-quarantine cannot split the job into two quorums. The quarantine lasts only while the remaining members
-satisfy ``min_replicas`` and one of them has the latest training state.
+1. ``review`` blames replica B, and calls ``impose`` while all members wait for the next quorum, so the job
+   cannot split. B is quarantined if the others satisfy ``min_replicas`` and have the latest state. That is
+   B's first *strike*.
+2. B runs *trial steps* alone, which never commit.
+3. After 2 s, ``check`` looks at them. If they succeed, and a network *probe* connects B to its peers, B is
+   readmitted. If either fails, B gets another strike, and the delay doubles.
+4. At the sixth strike, the quarantine becomes *final*: B is told to exit, unless the job needs its state.
 
-A quarantined member runs *trial steps* on its own, which never commit. It is checked for readmission with
-exponential backoff. To pass a check, its trial steps must succeed, and then a network *probe* must show that
-it can connect to its peers. A member gets one *strike* for entering quarantine, and another for each failed
-check. A member with too many strikes is told to exit, unless the job still needs its training state.
+``Fault.ERROR`` is treated leniently, because a training loop may report an error just to skip a batch::
 
-Members that are quarantined for reporting errors are treated leniently, because a training loop may report an
-error just to skip a batch. They need only one successful trial step. Before being told to exit, they also get
-one chance to *heal*, that is, to load the training state from a peer.
+    Fault       Trials to pass   If trials fail, B heals   Strikes that count toward the exit
+    ERROR       any one          once                      this quarantine's, until B has healed
+    NONFINITE   two in a row     at each check             those of all recent quarantines
+    others      two in a row     never                     those of all recent quarantines
 
-``member.health`` is a ``records.MemberHealth``. Its ``strikes`` add up across quarantines, whereas
-``Quarantine.strikes`` counts those of the current one. A *final* quarantine ends with the member's exit.
+``Quarantine.strikes`` counts the strikes of one quarantine, and ``member.health.strikes`` those of all.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def mark_current(job: Job, members: Sequence[Member]) -> None:
 
 def _state_version(member: Member) -> tuple[int, int]:
     """Return the member's step and the ID of the quorum that committed it. A newer state sorts higher."""
-    request = member.health.request
+    request = member.health.last_request
     return (request.step, request.committed_in) if request else (0, 0)
 
 
@@ -107,11 +108,12 @@ def quarantined_because_of(job: Job, name: str) -> list[Member]:
 
 def assign_blame(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     """Return the members to blame for a failed step, based on their reports and on known bad links."""
-    cleared = {member.replica_id: quarantined_because_of(job, member.replica_id) for member in members}
+    accusers = {member.replica_id: quarantined_because_of(job, member.replica_id) for member in members}
     # Either end of a bad link could be at fault. To break such ties, sort the members by how many quarantined
     # replicas have failed to reach them. A higher count makes a member more suspect.
-    names = sorted(cleared, key=lambda name: len(cleared[name]))
-    current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
+    names = sorted(accusers, key=lambda name: len(accusers[name]))
+    # Blaming a member readmits its accusers, so the job could also continue from their state.
+    current = [member for member in chain(members, *accusers.values()) if member.health.is_current]
     return attribute(
         reports,
         names,
@@ -125,6 +127,7 @@ class Quarantines:
 
     def __init__(self, options: HealthOptions, members: MemberList, probes: Probes, outbox: Outbox) -> None:
         self._options = options
+        self._strikes_max = options.quarantine_probes
         self._members = members
         self._probes = probes
         self._outbox = outbox
@@ -181,11 +184,11 @@ class Quarantines:
         record.strikes += 1
         quarantine.strikes += 1
         # Until a member with errors has had its chance to heal, earlier quarantines must not make it exit.
-        is_first_period = quarantine.blame.fault is Fault.ERROR and not record.has_tried_healing
-        strikes = quarantine.strikes if is_first_period else record.strikes
-        doublings = min(record.strikes, self._options.quarantine_probes) - 1
+        has_heal_left = quarantine.blame.fault is Fault.ERROR and not record.has_tried_healing
+        strikes = quarantine.strikes if has_heal_left else record.strikes
+        doublings = min(record.strikes, self._strikes_max) - 1
         quarantine.probe_at = now + min(quarantine.backoff_s * 2**doublings, BACKOFF_S_MAX)
-        if strikes > self._options.quarantine_probes and _is_expendable(job, member):
+        if strikes > self._strikes_max and _is_expendable(job, member):
             quarantine.is_final = True
             text = (
                 f"Replica {member.replica_id} still fails after "
@@ -248,19 +251,14 @@ class Quarantines:
             if quarantine.is_final or quarantine.is_probing or now < quarantine.probe_at:
                 continue
             # This is the leniency for reported errors: any one successful trial step is enough.
-            can_compute = quarantine.blame.fault is Fault.ERROR and quarantine.has_passed_trial
-            if quarantine.trial_failed and not can_compute and self._should_try_healing(job, member):
+            is_error_transient = quarantine.blame.fault is Fault.ERROR and quarantine.has_passed_trial
+            if quarantine.trial_failed and not is_error_transient and self._should_try_healing(job, member):
                 member.health.has_tried_healing |= quarantine.blame.fault is Fault.ERROR
                 self.release(job, member, "it loads a peer's state, in case its own is corrupt", now)
-            elif quarantine.trial_failed and not can_compute:
+            elif quarantine.trial_failed and not is_error_transient:
                 self._strike(job, member, now)
-            elif can_compute or quarantine.clean_steps >= CLEAN_STEPS_MIN:
-                quarantine.is_probing = True
-                # The number of targets is limited, so begin with the peers that the member could not reach.
-                peers = sorted(quorum_members(job), key=lambda m: m.replica_id not in quarantine.blame.peers)
-                peers = [peer for peer in peers if peer is not member][:PROBE_TARGETS_MAX]
-                pairs = [pair for peer in peers for pair in ((member, peer), (peer, member))]
-                self._probes.start(pairs, partial(self._on_probe_result, job, member, quarantine), now)
+            elif is_error_transient or quarantine.clean_steps >= CLEAN_STEPS_MIN:
+                self._start_probe(job, member, quarantine, now)
 
     def _should_try_healing(self, job: Job, member: Member) -> bool:
         """Return whether a member whose trial steps fail should be readmitted so that it can heal.
@@ -277,10 +275,18 @@ class Quarantines:
         assert quarantine is not None
         if quarantine.blame.fault is Fault.ERROR:
             is_nonfinite = member.health.report is not None and member.health.report.nonfinite_steps > 0
-            is_due = is_nonfinite or quarantine.strikes >= self._options.quarantine_probes
+            is_due = is_nonfinite or quarantine.strikes >= self._strikes_max
             return is_due and not member.health.has_tried_healing and _has_peer_ahead(job, member)
-        is_due = member.health.strikes <= self._options.quarantine_probes
+        is_due = member.health.strikes <= self._strikes_max
         return quarantine.blame.fault is Fault.NONFINITE and is_due and _has_peer_ahead(job, member)
+
+    def _start_probe(self, job: Job, member: Member, quarantine: Quarantine, now: float) -> None:
+        quarantine.is_probing = True
+        # The number of targets is limited, so begin with the peers that the member could not reach.
+        peers = sorted(quorum_members(job), key=lambda m: m.replica_id not in quarantine.blame.peers)
+        peers = [peer for peer in peers if peer is not member][:PROBE_TARGETS_MAX]
+        pairs = [pair for peer in peers for pair in ((member, peer), (peer, member))]
+        self._probes.start(pairs, partial(self._on_probe_result, job, member, quarantine), now)
 
     def _on_probe_result(
         self, job: Job, member: Member, quarantine: Quarantine, failed: frozenset[Link] | None, now: float

@@ -94,12 +94,12 @@ class MissedQuorum(NamedTuple):
 class MemberHealth:
     """The health record of one member of a job. A restarted replica starts with a clean record."""
 
-    request: Participant | None = None
-    """The member's most recent quorum request."""
+    last_request: Participant | None = None
+    """The member's most recent quorum request. Unlike ``Member.request``, it stays once answered."""
     report: StepReport | None = None
-    """The step report in ``request``. Older ProcGuard releases send none, and are never quarantined."""
+    """The step report in ``last_request``. Older releases send none, and are never quarantined."""
     asked_at: float = 0.0
-    """When the lighthouse received ``request``."""
+    """When the lighthouse received ``last_request``."""
     is_current: bool = False
     """Whether the member has the job's newest training state.
 
@@ -136,8 +136,8 @@ class MemberHealth:
     straggler: StragglerView | None = None
     straggler_since: tuple[float, int] = (0.0, 0)
     """The time and the job's commit count when the member became a straggler."""
-    eviction: Blame | None = None
-    """If set, the member will be quarantined for this reason when the next quorum forms."""
+    pending_blame: Blame | None = None
+    """If set, the member will be quarantined or healed for this reason when the next quorum forms."""
     commits_at_join: float = -inf
     """The job's commit count when the member joined its first quorum, or ``-inf`` if unknown."""
     warmup_timeout_s: float = WARMUP_TIMEOUT_S

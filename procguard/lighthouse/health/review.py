@@ -1,15 +1,20 @@
-"""Decides which replicas to quarantine (exclude from quorums) because they keep making steps fail.
+"""Decides which replicas to quarantine (exclude from quorums), from their reports on the previous step.
 
-The lighthouse runs this review just before it forms a quorum, when it has each member's report on the
-previous step. Either of two counters can trigger a quarantine:
+``HealthMonitor`` calls ``run`` just before a quorum forms. With a limit of 3, a replica is quarantined for:
 
-- The *blame score* rises by 1 for each failed step that is attributed to the replica, for example because it
-  made its peers time out. Each commit lowers the score by ``CREDIT_PER_COMMIT``.
-- The *error count* is the number of errors that the replica itself has reported since its last commit.
-  Occasional errors, such as those reported on purpose to skip a batch, do not cause a quarantine.
+- a *blame score* of 3. It rises by 1 for each failed step that ``attribution`` traces to the replica, for
+  example because it made its peers time out. Each commit lowers it by ``CREDIT_PER_COMMIT``.
+- 3 *errors* that the replica has reported itself since its last commit;
+- non-finite gradients in 3 steps in a row;
+- 3 proven wrong results;
+- a ``pending_blame``, which ``outliers`` sets between quorums, for example on a straggler.
+
+An error may be the data's fault. If A raises on batch 7, the retry gives that batch to B (see ``batches``).
+If B succeeds, A ``is_at_fault``, and only then can its errors quarantine it. If the error follows the batch,
+the batch is bad, and A's count is reset.
 
 In a report, ``Failure.LOCAL`` is an error in the replica's own training loop, and ``Failure.PEER`` a failed
-or aborted collective. ``attribution`` finds the culprit, and ``quarantine`` carries out the decision.
+or aborted collective.
 """
 
 from __future__ import annotations
@@ -68,8 +73,9 @@ class Review:
             for member in survivors
             if (report := member.health.report) is not None
         }
-        # ``HealthMonitor`` sets ``eviction`` between quorums, for stragglers and non-finite gradients.
-        blamed = {m.replica_id: m.health.eviction for m in survivors if m.health.eviction is not None}
+        blamed = {
+            m.replica_id: m.health.pending_blame for m in survivors if m.health.pending_blame is not None
+        }
         if any(report.nonfinite_steps for report in reports.values()):
             blamed |= nonfinite_blames({n: r.nonfinite_steps for n, r in reports.items()}, self._limit)
         if health.current_failed_links or any(report.failure for report in reports.values()):
@@ -77,16 +83,12 @@ class Review:
         blamed |= self._score_wrong_results(job, reports)
         blamed |= self._score_late_arrivals(members)
         for member in members:
-            member.health.eviction = None
+            member.health.pending_blame = None
         health.failed_links = frozenset()
         remaining = self._quarantines.impose(job, members, blamed, now) if blamed and self._limit else members
-        failures = {report.failure for report in reports.values()}
-        # These failures involve no timeout, so the same members would repeat them in a tight loop. A change
-        # of members may remove the cause, and is not delayed.
-        fails_quickly = Failure.LOCAL in failures or failures == {Failure.PEER}
-        repeats = health.progress.failed_in_a_row - BACKOFF_AFTER_FAILURES
-        if fails_quickly and repeats >= 0 and len(remaining) == len(survivors) == len(last.participants):
-            health.backoff_until = now + min(BACKOFF_MAX_S, BACKOFF_FIRST_S * 2 ** min(repeats, 10))
+        # A change of members may remove the cause of the failures, and is not delayed.
+        if len(remaining) == len(survivors) == len(last.participants):
+            _back_off(job, reports, now)
 
     def _credit_commits(self, job: Job, members: Sequence[Member]) -> None:
         health = job.health
@@ -103,7 +105,7 @@ class Review:
             record.score = max(0.0, record.score - CREDIT_PER_COMMIT * commits)
             # A member can reach ``quorum_start_step`` just by loading a peer's state. Only a later step
             # proves that the member has committed.
-            has_committed = record.request is not None and record.request.step > quorum_start_step
+            has_committed = record.last_request is not None and record.last_request.step > quorum_start_step
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._reset_errors(record)
             record.is_at_fault = record.errors > 0 and (record.is_at_fault or member.replica_id in at_fault)
@@ -117,11 +119,11 @@ class Review:
         if record.was_quarantined_for_errors:
             # The readmission has reset the count, so add back the errors that led to the quarantine.
             record.errors += self._limit + record.extra_errors
-            record.strikes = 0
+            record.strikes = 0  # that quarantine no longer counts toward making the member exit
             record.was_quarantined_for_errors = False
         record.extra_errors = min(max(record.extra_errors, 2 * record.errors), EXTRA_ERRORS_MAX)
         record.errors = 0
-        record.has_tried_healing = False
+        record.has_tried_healing = False  # a later quarantine may try a heal again
 
     def _score_wrong_results(self, job: Job, reports: Mapping[str, StepReport]) -> dict[str, Blame]:
         """Count the wrong results that repeats have proven. Return the members that should be quarantined.
@@ -170,7 +172,7 @@ class Review:
         """
         last = job.health.quorum
         assert last is not None
-        excused = self._review_batches(job, reports, can_rotate=len(reports) == len(survivors), now=now)
+        had_bad_batch = self._review_batches(job, reports, can_rotate=len(reports) == len(survivors), now=now)
         blamed = assign_blame(job, survivors, reports)
         # If a member dropped out, the step was bound to fail. Blame a survivor only if its own training loop
         # reported an error.
@@ -190,11 +192,10 @@ class Review:
         over_limit = {}
         for name, blame in blamed.items():
             record = job.members[name].health
-            if name in excused:
+            if name in had_bad_batch:
                 continue
             if blame.fault is Fault.ERROR:
                 record.errors += 1
-                # ``is_at_fault`` is set once bad data no longer explains the errors (see ``batches``).
                 is_over_limit = record.errors >= self._limit + record.extra_errors and record.is_at_fault
             else:
                 record.score += 1
@@ -207,7 +208,7 @@ class Review:
     def _review_batches(
         self, job: Job, reports: Mapping[str, StepReport], *, can_rotate: bool, now: float
     ) -> set[str]:
-        """Return the replicas whose errors are explained by bad training data.
+        """Return the replicas that had a bad batch in this attempt at the step.
 
         If ``can_rotate``, a failed batch is retried on another replica to find out whether the data is at
         fault.
@@ -215,6 +216,7 @@ class Review:
         findings = job.health.batches.review(reports, can_rotate=can_rotate)
         for name in findings.at_fault & job.members.keys():
             job.members[name].health.is_at_fault = True
+        # These have failed on a bad batch in any attempt, perhaps before it was known to be bad.
         for name in findings.excused & job.members.keys():
             if not job.members[name].health.is_at_fault:
                 job.members[name].health.errors = 0
@@ -245,6 +247,15 @@ class Review:
         if health.progress.failed_in_a_row == BACKOFF_AFTER_FAILURES:
             text = f"Steps of job {job.job_id} keep failing: {health.failure}"
             self._outbox.log(text, job.job_id, level=logging.WARNING)
+
+
+def _back_off(job: Job, reports: Mapping[str, StepReport], now: float) -> None:
+    """Delay the next quorum if steps keep failing without a timeout, which would be a tight loop."""
+    failures = {report.failure for report in reports.values()}
+    fails_quickly = Failure.LOCAL in failures or failures == {Failure.PEER}
+    doublings = job.health.progress.failed_in_a_row - BACKOFF_AFTER_FAILURES
+    if fails_quickly and doublings >= 0:
+        job.health.backoff_until = now + min(BACKOFF_MAX_S, BACKOFF_FIRST_S * 2 ** min(doublings, 10))
 
 
 def _any_member_has_healed(job: Job, survivors: Sequence[Member]) -> bool:

@@ -21,6 +21,7 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import islice
+from typing import NamedTuple
 
 from procguard.lighthouse.events import LighthouseOptions, Log, Outbox
 from procguard.lighthouse.incidents.feed import WRITER_SILENT_S
@@ -48,6 +49,11 @@ class _Launcher:
     is_leaving: bool = False
     ended_by: str = ""
     """The launcher that has reported the end of this one's launch. A relaunch has its own end."""
+
+
+class _Senders(NamedTuple):
+    launcher: bool
+    lighthouse: bool
 
 
 @dataclass
@@ -86,6 +92,25 @@ class _JobAccount:
             while len(keys) > KEYS_KEPT_MAX:
                 del keys[next(iter(keys))]
         return launcher
+
+    def poster_of(self, key: str, token: str) -> str:
+        """Return the launcher that has claimed an alert of the launcher ``token``, or an empty string."""
+        return self.launchers[token].ended_by if key == END else self.posters.get(key, "")
+
+    def claim(self, key: str, token: str) -> bool:
+        """Make a launcher an alert's poster. Return False if the alert is delivered or is another's."""
+        poster = self.poster_of(key, token)
+        if key == END:
+            if poster not in ("", token):
+                return False
+            for launcher in self.launchers.values():
+                launcher.ended_by = launcher.ended_by or token
+            return True
+        # An undelivered alert passes to another launcher only once its first poster is gone.
+        if key in self.delivered or (poster != token and poster in self.launchers):
+            return False
+        self.posters[key] = token
+        return True
 
 
 class Accounts:
@@ -170,40 +195,39 @@ class Accounts:
 
     def _grant(self, job: _JobAccount, token: str, alert: Alert, report: AccountReport) -> bool:
         """Post a new alert to the lighthouse's webhook, and return whether the launcher posts it as well."""
+        is_new = not job.poster_of(alert.key, token)
+        if not job.claim(alert.key, token):
+            return False
         if alert.key == END:
-            poster = job.launchers[token].ended_by
-            if poster not in ("", token):
-                return False
-            for launcher in job.launchers.values():
-                launcher.ended_by = launcher.ended_by or token
             job.withheld = []
-        else:
-            poster = job.posters.get(alert.key, "")
-            # An undelivered alert passes to another launcher only once its first poster is gone.
-            if alert.key in job.delivered or (poster != token and poster in job.launchers):
-                return False
-            job.posters[alert.key] = token
-            if alert.event == "replica_failed" and job.withheld and not poster:
-                # The launcher's alert replaces the lighthouse's own alert for the failure.
-                _, withheld_alert = job.withheld.pop(0)
-                alert = alert._replace(replica_id=alert.replica_id or withheld_alert.replica_id)
-        # Each webhook must get the alert once. With two webhooks, both sides post. With a shared one, only
-        # one side does.
-        has_same_webhook = bool(report.webhook) and report.webhook == self._options.webhook
-        has_own_alert = self._has_own_alert(alert, report)
-        # An embedded lighthouse exits with its job, and its log is not shown, so its launcher posts instead.
-        is_granted = not has_same_webhook or bool(self._options.owner and not has_own_alert)
-        if not (poster or has_own_alert or (has_same_webhook and is_granted)):
+        elif is_new and alert.event == "replica_failed" and job.withheld:
+            # The launcher's alert replaces the lighthouse's own alert for the failure.
+            _, withheld_alert = job.withheld.pop(0)
+            alert = alert._replace(replica_id=alert.replica_id or withheld_alert.replica_id)
+        senders = self._senders(alert, report)
+        if is_new and senders.lighthouse:
             # A ``Log`` with an ``event`` is posted to the lighthouse's webhook.
             self._outbox.effects.append(Log(logging.DEBUG, alert.text, alert.job_id, event=alert._asdict()))
-        if not is_granted and alert.key != END:
+        if not senders.launcher and alert.key != END:
             job.delivered[alert.key] = None
-        return is_granted
+        return senders.launcher
+
+    def _senders(self, alert: Alert, report: AccountReport) -> _Senders:
+        """Choose which sides post a launcher's alert, so that each webhook gets the event once."""
+        has_same_webhook = bool(report.webhook) and report.webhook == self._options.webhook
+        if self._has_own_alert(alert, report):
+            return _Senders(launcher=not has_same_webhook, lighthouse=False)
+        if not has_same_webhook:
+            return _Senders(launcher=True, lighthouse=True)
+        # A lighthouse that a launcher has started exits with its job, and its log is not shown.
+        is_embedded = bool(self._options.owner)
+        return _Senders(launcher=is_embedded, lighthouse=not is_embedded)
 
     def _has_own_alert(self, alert: Alert, report: AccountReport) -> bool:
         """Return whether the lighthouse raises an alert of its own for the same event."""
         if report.account and report.account.has_replicas:
             return alert.event == "job_stalled"  # as health_changed
-        # The workers of a rendezvous can join the job of the same name as a replica.
+        # With ``--rdzv-id llama``, the launchers report on the job "rdzv/llama". If their script also joins
+        # the job "llama" as a replica, the lighthouse already raises alerts for that job.
         _, is_rendezvous, run_id = alert.job_id.partition("/")
         return bool(is_rendezvous) and run_id in self._jobs and alert.key != END

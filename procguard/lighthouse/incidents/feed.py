@@ -40,6 +40,8 @@ class Feed:
         self.has_lost_member = False
         self.has_quorum = False
         self.diverged: set[str] = set()
+        self.has_divergence_without_majority = False
+        """Whether a divergence that names no replica was reported. That happens once per feed."""
         self.stopping: set[tuple[str, Incarnation]] = set()
         self.finished_step: int | None = None
         """The step at which a replica last completed training."""

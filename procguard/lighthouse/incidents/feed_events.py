@@ -35,14 +35,17 @@ def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
         _add_left_out(job, name, now)
     # ``lost_step`` is the step that the job had reached, if this quorum starts from an earlier one.
     if feed.has_lost_member and quorum.directive and quorum.directive.lost_step:
-        # An exit report can name a later step than the last heartbeat did.
+        # An exit report can name a later step than the last heartbeat did. Add that commit, so that the
+        # job's report counts all steps that are now lost.
         feed.commit(quorum.directive.lost_step, job.health.progress.full_size, now)
     sources = _heal_sources(quorum)
-    outvoted = outvoted_among(quorum.participants, None)
+    outvoted = outvoted_among(quorum.participants, divergence=None)
     for name, incarnation in members.items():
         if feed.members.get(name) != incarnation:
             feed.stopping.discard((name, incarnation))
-            if name in outvoted:  # before a takeover or an exclusion
+            # A replica states itself that it is still outvoted, because that may have been found by an
+            # earlier lighthouse, or before the replica was left out of a quorum.
+            if name in outvoted:
                 feed.diverged.add(name)
             else:
                 feed.diverged.discard(name)
@@ -82,18 +85,7 @@ def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: fl
     cause = notice.cause
     if notice.has_finished:
         feed.finished_step = notice.step
-    # A replica that is stopped while it starts up cannot leave gracefully.
-    is_unused = (
-        member.replica_id not in feed.members and member.launch and member.launch.is_obsolete(member.group)
-    )
-    if is_unused or (notice.left and feed.finished_step == job.health.progress.step):
-        kind = EventKind.FINISH  # a launcher stops the replicas that a finished job no longer needs
-    elif not notice.left or cause.leave_reason is LeaveReason.FAILED:
-        kind = EventKind.FAILURE
-    else:
-        # The script has exited with code 0 without calling ``shutdown``, or runs an earlier release.
-        is_silent_exit = cause.leave_reason is LeaveReason.UNSTATED and cause.signal is None
-        kind = EventKind.FINISH if notice.has_finished or is_silent_exit else EventKind.DEPARTURE
+    kind = _kind_of_end(job, member, notice, now)
     membership = (member.replica_id, member.incarnation)
     # ``_add_left_out`` has already added this replica's departure.
     if membership in feed.stopping:
@@ -112,8 +104,29 @@ def add_end(job: Job, member: Member, notice: Notice, slot: Slot | None, now: fl
     feed.add(event._replace(hosts=(slot.process.host,)) if slot else event, now)
     if feed.members.pop(member.replica_id, None) is not None:
         feed.has_lost_member = True
-        if not notice.left_in_good_order:
+        if not notice.left_in_good_order:  # it may have broken off a step
             job.health.record_dropout(member.replica_id, str(cause), now)
+
+
+def _kind_of_end(job: Job, member: Member, notice: Notice, now: float) -> EventKind:
+    """Classify a member's end. It has ``left`` if it announced its exit, and otherwise was found dead."""
+    feed = job.feed(now)
+    cause = notice.cause
+    # Launchers stop the replicas that a finished job no longer needs (the *obsolete* ones). One that is still
+    # starting up cannot announce its exit, but has not failed.
+    is_training = member.replica_id in feed.members
+    if not is_training and member.launch and member.launch.is_obsolete(member.group):
+        return EventKind.FINISH
+    has_job_finished = feed.finished_step == job.health.progress.step
+    if notice.left and has_job_finished:
+        return EventKind.FINISH
+    if not notice.left or cause.leave_reason is LeaveReason.FAILED:
+        return EventKind.FAILURE
+    # The script has exited with code 0 without calling ``shutdown``, or runs an earlier release.
+    is_silent_exit = cause.leave_reason is LeaveReason.UNSTATED and cause.signal is None
+    if notice.has_finished or is_silent_exit:
+        return EventKind.FINISH
+    return EventKind.DEPARTURE  # it was stopped before the end of training, as by a drain
 
 
 def _event_cause(cause: Cause, member: Member, slot: Slot | None) -> EventCause:
@@ -129,23 +142,27 @@ def _event_cause(cause: Cause, member: Member, slot: Slot | None) -> EventCause:
 def add_divergence(job: Job, quorum: Quorum, divergence: Divergence, now: float) -> None:
     """Add each diverged replica once, although every later check finds the same difference.
 
-    Without a majority, the event names no replica.
-
     A *verification*, which is the comparison that follows a heal, adds no event.
     """
     feed = job.feed(now)
     feed.diverged.difference_update(divergence.healing)
     if is_verification(quorum.participants):  # only the trainer knows whether that is harmless
         return
-    for name in divergence.odd if divergence.majority else ("",):
-        # Without a majority, a replica that is known to have diverged explains the difference.
-        if name in feed.diverged or (not name and feed.diverged.intersection(divergence.odd)):
+    differing = divergence.odd
+    if not divergence.majority:
+        is_explained = not feed.diverged.isdisjoint(differing)
+        if not is_explained and not feed.has_divergence_without_majority:
+            feed.has_divergence_without_majority = True
+            feed.add(_event(EventKind.DIVERGENCE, job, None, "diverged without a majority"), now)
+        return
+    for name in differing:
+        if name in feed.diverged:
             continue
         if name in divergence.healing:
             text = "diverged from the majority, and heals from it"
         else:
             feed.diverged.add(name)
-            text = "diverged from the majority" if name else "diverged without a majority"
+            text = "diverged from the majority"
         feed.add(_event(EventKind.DIVERGENCE, job, job.members.get(name), text), now)
 
 
@@ -153,7 +170,7 @@ def _add_diverged_survivors(job: Job, quorum: Quorum, now: float) -> None:
     """Report if only diverged replicas have the newest state, which thereby becomes the job's."""
     feed = job.feed(now)
     holders = _up_to_date(quorum)
-    if {*holders} <= feed.diverged.intersection(outvoted_among(quorum.participants, None)):
+    if {*holders} <= feed.diverged.intersection(outvoted_among(quorum.participants, divergence=None)):
         for name in holders:
             feed.diverged.remove(name)
             text = "had diverged, but no other replica is up to date, so the job continues with its state"

@@ -13,8 +13,14 @@ heartbeats and quorum requests, it estimates:
 replica leaves gracefully. If the last replica fails, the run continues, and the downtime is added to the lost
 time when the job resumes.
 
-An incident is *open* until a new quorum commits a step. If several incidents are open, each is charged the
-full loss, but the job's total counts it only once.
+For example, with replicas A and B:
+
+1. At 100 s, step 50 is committed. At 101 s, B crashes, and ``record_incident`` *opens* an incident.
+2. A discards its step, and reports that in its quorum request (``record_request``).
+3. At 103 s, A's new quorum forms (``record_quorum``). The incident is charged one step and 3 s. If several
+   incidents are open, each is charged the full loss, but the job's total counts it only once.
+4. A commits step 51, which closes the incident (``_record_commit``).
+5. B rejoins in a quorum at step 70, and commits step 71. It has *healed* after 70 - 50 + 1 = 21 steps.
 
 Times are accurate to one heartbeat interval. The log is not persisted across lighthouse restarts.
 """
@@ -51,8 +57,9 @@ class Incident:
     was_in_quorum: bool
     """Whether the member was in the last quorum. If not, no loss is charged to this incident."""
     undetected_s: float = 0.0
+    """How long the member had been silent or hung when it was evicted. 0 if its exit was reported."""
     quorum_at: float | None = None
-    executed_at_quorum: int = 0
+    executed_at_first_quorum: int = 0
     """The job's count of executed steps when the first quorum after this incident formed."""
     step_at: float | None = None
     """When the job first committed a step in a quorum that formed after the incident."""
@@ -109,11 +116,11 @@ class IncidentLog:
 
         self._quorum: Quorum | None = None
         """The last quorum that this lighthouse formed."""
-        self._cached_quorum: QuorumClaim | None = None
-        self._cached_quorum_members: frozenset[tuple[str, Incarnation]] = frozenset()
+        self._indexed_quorum: QuorumClaim | None = None
+        self._indexed_members: frozenset[tuple[str, Incarnation]] = frozenset()
         self._quorum_start_step = 0
         self._committed_step = 0
-        self._executed_at_quorum = 0
+        self._executed_at_last_quorum = 0
         self._executed_steps = 0
         """Steps executed so far. Unlike ``_committed_step``, this count does not decrease on a rollback."""
         self._progress_at = 0.0
@@ -167,7 +174,7 @@ class IncidentLog:
         if self._empty_since is None:
             self._empty_since = now
         if gracefully and self._run_started_at is not None:
-            self._earlier_runs_s = self._observed(now)
+            self._earlier_runs_s = self._observed_so_far_s(now)
             self._run_started_at = None
             self._quorum = None
             self._requested_at = None
@@ -204,11 +211,11 @@ class IncidentLog:
         for incident in self._open:
             if incident.quorum_at is None:
                 incident.quorum_at = now
-                incident.executed_at_quorum = self._executed_steps
+                incident.executed_at_first_quorum = self._executed_steps
         self._quorum = quorum
         self._quorum_start_step = step
         self._committed_step = step
-        self._executed_at_quorum = self._executed_steps
+        self._executed_at_last_quorum = self._executed_steps
         self._progress_at = now
         self._requested_at = None
         self._discarded_step = None
@@ -216,10 +223,10 @@ class IncidentLog:
 
     def _was_in_quorum(self, notice: Notice, last_quorum: QuorumClaim | None) -> bool:
         # Build the set once per quorum, because many members can fail together.
-        if last_quorum is not self._cached_quorum:
-            self._cached_quorum = last_quorum
-            self._cached_quorum_members = frozenset(last_quorum.members if last_quorum else ())
-        return (notice.replica_id, notice.incarnation) in self._cached_quorum_members
+        if last_quorum is not self._indexed_quorum:
+            self._indexed_quorum = last_quorum
+            self._indexed_members = frozenset(last_quorum.members if last_quorum else ())
+        return (notice.replica_id, notice.incarnation) in self._indexed_members
 
     def _record_commit(self, replica_id: str, step: int, now: float) -> None:
         if step > self._committed_step:
@@ -236,7 +243,7 @@ class IncidentLog:
             return
         for incident in self._unhealed.pop(replica_id, ()):
             incident.healed_at = now
-            incident.healed_steps = self._executed_at_quorum + 1 - incident.executed_at_quorum
+            incident.healed_steps = self._executed_at_last_quorum + 1 - incident.executed_at_first_quorum
         for incident in self._open:
             if incident.quorum_at is not None:
                 incident.step_at = now
@@ -258,6 +265,7 @@ class IncidentLog:
         # The step was discarded, and no member of the new quorum has committed it.
         elif self._discarded_step == step:
             seconds = now - self._progress_at
+        # No training is repeated, as when a replica leaves between two steps. Only the wait is lost.
         else:
             seconds = self._idle_s(now)
         for incident in charged:
@@ -275,14 +283,14 @@ class IncidentLog:
         # A replica that resumes from a checkpoint can report a newer step before it has a quorum.
         return now if self._empty_since is None else max(self._empty_since, self._progress_at)
 
-    def _observed(self, now: float) -> float:
+    def _observed_so_far_s(self, now: float) -> float:
         return self._earlier_runs_s + (
             0.0 if self._run_started_at is None else self._last_active_at(now) - self._run_started_at
         )
 
     def _productive_s(self, now: float) -> float:
         """Return the observed time minus the time that is known to be lost."""
-        return self._observed(now) - self._seconds_lost
+        return self._observed_so_far_s(now) - self._seconds_lost
 
     def _drop(self, incident: Incident) -> None:
         if incident in self._open:
@@ -296,13 +304,16 @@ class IncidentLog:
     # --- queries
 
     def observed_s(self, at: float) -> float:
-        """Return the job's observed time as of ``at``, which must be within the current run."""
+        """Return the job's observed time as of an earlier time ``at`` within the current run."""
         return self._earlier_runs_s + (
             0.0 if self._run_started_at is None else min(at, self._last_active_at(at)) - self._run_started_at
         )
 
     def is_worth_keeping(self, now: float) -> bool:
-        """Return whether the job has trained and had a recent failure, so that its log should be kept."""
+        """Return whether the job has trained and had a recent failure, so that its log should be kept.
+
+        The caller first ends the current run, even after a failure, so ``_earlier_runs_s`` covers all runs.
+        """
         failed_at = [incident.notified_at for incident in self._incidents if not incident.notice.left]
         return self._earlier_runs_s > 0 and bool(failed_at) and now - failed_at[-1] < RETENTION_S
 
@@ -324,6 +335,6 @@ class IncidentLog:
             departures=self._departures,
             steps_lost=self._steps_lost,
             settled_s=self._seconds_lost,
-            observed_s=self._observed(now),
+            observed_s=self._observed_so_far_s(now),
             pending_s=pending_s,
         )

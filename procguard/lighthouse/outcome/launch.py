@@ -1,7 +1,13 @@
 """The lighthouse's view of one *launch*: one run of a job, including all replica restarts. Does no I/O.
 
-``launches`` and ``launchers`` update it. A *launcher* is the process that starts and restarts the replica
-groups of one node. The *main process* is the trainer that saves the model after training.
+``launches`` adds the replicas, ``quorum_gate`` the quorums, and ``launchers`` the nodes' reports. A launch
+answers two kinds of question:
+
+- During training: replica A is silent at step 70. Can it be killed, or does no peer have that state?
+- Afterward: B has exited with 0. Can its launcher exit, or is A's main process still saving the model?
+
+Its ``JobRecord`` has the job's step and outcome. The record's ``finishers`` are the replicas that have
+completed training, and it ``is_final`` once the job has finished or was stopped.
 """
 
 from __future__ import annotations
@@ -41,10 +47,12 @@ class Replica(Protocol):
     is_restarting: bool
 
     @property
-    def step(self) -> int: ...
+    def step(self) -> int:
+        """The step of the replica's rank 0."""
 
     @property
-    def newest_step(self) -> int: ...
+    def newest_step(self) -> int:
+        """The highest step of any of its ranks."""
 
     @property
     def live(self) -> bool: ...
@@ -151,7 +159,7 @@ class Launch(Generic[M]):
         )
 
     def recovery_threshold(self, member: M) -> int:
-        """Return a step number. Restarting ``member`` is safe if its own step is less than this number.
+        """Return the step below which ``member`` is safe to restart. Its ranks compare their own with it.
 
         A restart is safe if a healthy peer is ahead of ``member``. It is also safe if a peer is at the same
         step and is requesting a quorum, because the request proves that the peer is not hung.
@@ -162,22 +170,18 @@ class Launch(Generic[M]):
     def may_lose_state_without(self, member: M) -> bool:
         """Return whether killing ``member`` could destroy the only copy of the newest training state.
 
-        Replicas commit each step together but report it at different times, so a peer that appears to be one
-        step behind counts as up to date. If all peers have failed, even a member that missed the last quorum
-        may have the only copy.
+        If all peers have failed, even a member that missed the last quorum may have the only copy.
         """
         if member.has_exited or member.is_restarting or self.current_record().is_final:
             return False
         if member.is_mirrored:
             return False  # its launchers keep a snapshot that outlives any one node
-        step = member.newest_step
-        # Step 0 also stands for "no healthy peer", so it never counts as only one step behind.
-        return self.peer_step(member) < max(step - 1, min(step, 1))
+        return self.peer_step(member) < oldest_up_to_date_step(member.newest_step)
 
     def awaits_exit_code(self, now: float, exclude_node: int) -> bool:
         """Return whether the job's result depends on an exit code that another node has yet to report."""
         record = self.record
-        # The main process's node may not have reached this lighthouse yet.
+        # After a takeover, the main process's node may not be in ``nodes`` yet, so wait without a report.
         is_restoring = self.restored_at is not None and now - self.restored_at < MAIN_SILENCE_S
         if is_restoring and (record.lacks_only_main or awaits_main(self.view(now))):
             return True
@@ -187,6 +191,7 @@ class Launch(Generic[M]):
                 node.reported_at for rank, node in self.nodes.items() if rank != exclude_node and node.running
             ]
             return now - max(heard_at, default=-inf) < MAIN_SILENCE_S
+        # While no replica has exited with 0, wait much longer for one that is still running its script.
         return any(
             rank != exclude_node
             and now - node.reported_at < UNRESPONSIVE_GRACE_S
@@ -210,3 +215,12 @@ class Launch(Generic[M]):
 
     def view(self, now: float) -> OutcomeView:
         return self.current_record().view(is_running=self.is_running(now))
+
+
+def oldest_up_to_date_step(step: int) -> int:
+    """Return the lowest step that a peer can report and still have the state of a replica at ``step``.
+
+    Replicas commit each step together but report it at different times, so a peer may appear one step behind.
+    Step 0 does not count as one behind, because it also stands for having no trained state at all.
+    """
+    return step - 1 if step > 1 else step

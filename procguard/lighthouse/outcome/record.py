@@ -1,17 +1,16 @@
 """Decides whether a job is running, finished, stopped or failed, based on its departures. Does no I/O.
 
-A *departure* records why a replica group left the job, and at which step. It stops affecting the outcome once
-the job commits a later step. For example, if one replica finishes at step 90 but its peers commit step 91,
-the job is still running.
+A *departure* records why a replica group left the job, and at which step. For example:
 
-A finished job has *succeeded* once its *main process*, which saves the model after training, has exited
-with 0. Each trainer states in its departure whether it is that process.
+1. Replica B leaves its training loop at step 90 (``depart``). A commits step 91, so B's departure no longer
+   counts, and the job is still running.
+2. A leaves its loop at step 100. It is a *finisher*, and the job has *finished*.
+3. A has the main process, and is killed while it saves the model. ``restarted`` marks its departure with
+   ``has_returned``. The new processes have another ``attempt`` ID, and only redo the save.
+4. A's launcher reports exit code 0, which is ``DONE`` (``report``). The job has *succeeded*.
 
-The lighthouse (the quorum server) keeps the authoritative record. Each *launcher*, the process that starts
-and restarts a node's replicas, falls back to its own copy while the lighthouse is unreachable.
-
-A departure's ``attempt`` identifies one start of the group, and ``has_returned`` means that the group has
-restarted since. Its ``exit_code`` is None until a launcher reports it. ``DONE`` is exit code 0.
+The lighthouse keeps the authoritative record. Each launcher falls back to its own copy while the lighthouse
+is unreachable.
 """
 
 from __future__ import annotations
@@ -54,34 +53,31 @@ class JobRecord:
     # --- events
 
     def depart(self, departure: Departure) -> None:
-        """Record a departure.
-
-        A group can be restarted although the job has already ended. If the restarted group then fails, its
-        departure is ignored, so that the job's outcome does not change.
-        """
+        """Record a departure, unless the group's last one takes precedence."""
         last = self.departures.get(departure.group)
-        completes = departure.reason is LeaveReason.FINISHED and departure.step >= self.step
-        if last and last.has_returned and self._is_decisive(last) and not completes and self.is_final:
+        if last and self._takes_precedence(last, departure):
             return
-        if last and not last.has_returned and last.exit_code == DONE and departure.exit_code != DONE:
-            return  # a stale report must not override a successful exit
-        if (
-            last
-            and last.is_main
-            and last.exit_code == DONE
-            and departure.step <= last.step
-            and self._is_decisive(last)
-        ):
-            return  # nor must a later run of the group, because the model is saved
         self.departures[departure.group] = departure
         if last:
-            self.record_role(last)
+            self.record_role(last)  # keep an ``is_main`` that only the replaced departure has stated
         if len(self.departures) > GROUPS_KEPT_MAX:
             del self.departures[next(iter(self.departures))]
         if departure.reason in GRACEFUL:
             self.step = max(self.step, departure.step)
-        if departure.reason is LeaveReason.JOB_STOPPED and self._is_decisive(departure):
+        if departure.reason is LeaveReason.JOB_STOPPED and self._affects_outcome(departure):
             self._stopped_at = self.step
+
+    def _takes_precedence(self, last: Departure, new: Departure) -> bool:
+        """Return whether a group's ``last`` departure must stay on record in spite of a ``new`` one."""
+        restarted_after_job_end = last.has_returned and self._affects_outcome(last) and self.is_final
+        finishes_again = new.reason is LeaveReason.FINISHED and new.step >= self.step
+        if restarted_after_job_end and not finishes_again:
+            return True  # a failure of the restarted group must not change the job's outcome
+        if last.exit_code != DONE:
+            return False
+        is_stale_report = not last.has_returned and new.exit_code != DONE
+        has_saved_model = bool(last.is_main) and new.step <= last.step and self._affects_outcome(last)
+        return is_stale_report or has_saved_model
 
     def record_role(self, stated: Departure) -> None:
         """Merge ``is_main`` into the group's departure. Only one of its ranks is the main process."""
@@ -106,24 +102,36 @@ class JobRecord:
         """Apply a launcher's report about a group. Idempotent."""
         if not self.has_members:
             self.step = max(self.step, report.step or 0)
-        last = self.departures.get(report.group)
-        stated = report.departure
-        # A late trainer has relayed that a peer finished the job (``DepartureFile.record_peer_finished``).
-        if stated is not None and stated.group != report.group:
-            self.depart(stated)
-            stated = None
-        if stated is not None and (last is None or last.attempt != stated.attempt):
-            self.depart(stated)
-        elif stated is not None:
-            self.record_role(stated)
+        stated = self._record_stated(report)
         self._continuing.discard((report.group, node_rank))
-        if report.exit_code is None:
-            if not report.is_signaled and len(self._continuing) < GROUPS_KEPT_MAX:
-                self._continuing.add((report.group, node_rank))
-            return
+        if report.exit_code is not None:
+            self._record_exit(report, stated)
+        elif not report.is_signaled and len(self._continuing) < GROUPS_KEPT_MAX:
+            self._continuing.add((report.group, node_rank))
+
+    def _record_stated(self, report: GroupReport) -> Departure | None:
+        """Record the departure that a trainer has given its launcher. Return it if it is the group's own."""
+        stated = report.departure
+        if stated is None:
+            return None
+        if stated.group != report.group:
+            # The trainer arrived after the job's end, and passes on that a peer has finished the job.
+            self.depart(stated)
+            return None
         last = self.departures.get(report.group)
-        # The group has exited. If these processes gave no reason, only exit code 0 keeps that from being a
-        # failure.
+        if last is None or last.attempt != stated.attempt:
+            self.depart(stated)
+        else:
+            self.record_role(stated)
+        return stated
+
+    def _record_exit(self, report: GroupReport, stated: Departure | None) -> None:
+        """Record a group's exit code, and settle why it left.
+
+        A recorded finish wins over the trainer's ``stated`` reason, which wins over other recorded reasons.
+        Processes without a departure have failed. Exit code 0 then turns anything but a stop into a finish.
+        """
+        last = self.departures.get(report.group)
         if last is None or last.has_returned:
             last = Departure(report.group, LeaveReason.FAILED, 0)
         elif stated is not None and last.reason is not LeaveReason.FINISHED:
@@ -172,7 +180,9 @@ class JobRecord:
             self.departures.setdefault(departure.group, departure)
             self.record_role(departure)
             last = self.departures[departure.group]
-            if last == departure._replace(exit_code=None, is_main=last.is_main):  # another copy was older
+            # Another launcher may have brought the same departure from before its exit code was known.
+            before_exit = departure._replace(exit_code=None, is_main=last.is_main)
+            if last == before_exit:
                 self.departures[departure.group] = last._replace(exit_code=departure.exit_code)
 
     # --- outcome
@@ -181,7 +191,7 @@ class JobRecord:
     def finishers(self) -> list[Departure]:
         """The departures of the groups that completed training. Empty unless the job counts as finished.
 
-        A departure at step 0 counts only if its exit code is 0.
+        A script that leaves at step 0 has trained nothing, so only exit code 0 shows that it has finished.
         """
         finished = [
             departure for departure in self.departures.values() if departure.reason is LeaveReason.FINISHED
@@ -192,7 +202,7 @@ class JobRecord:
         return [
             departure
             for departure in finished
-            if self._is_decisive(departure) and (departure.step or departure.exit_code == DONE)
+            if self._affects_outcome(departure) and (departure.step or departure.exit_code == DONE)
         ]
 
     @property
@@ -240,7 +250,7 @@ class JobRecord:
             tuple(decisive[:DEPARTURES_SHOWN_MAX]),
         )
 
-    def _is_decisive(self, departure: Departure) -> bool:
+    def _affects_outcome(self, departure: Departure) -> bool:
         """Return whether a departure affects the outcome: it was graceful, and no later step committed."""
         return departure.reason in GRACEFUL and departure.step >= self.step
 
@@ -249,7 +259,7 @@ class JobRecord:
         return [
             departure
             for departure in self.departures.values()
-            if departure.reason in STOPS and self._is_decisive(departure)
+            if departure.reason in STOPS and self._affects_outcome(departure)
         ]
 
     @property
@@ -280,10 +290,9 @@ def has_succeeded(departures: Sequence[Departure]) -> bool:
 
 def awaits_main(view: OutcomeView) -> bool:
     """Return whether training has finished, and the main process has yet to leave or to exit."""
-    is_pending = all(
-        departure.is_main and departure.exit_code is None for departure in deciders(view.departures)
-    )
-    return view.outcome is JobOutcome.FINISHED and is_pending
+    departed = deciders(view.departures)
+    has_yet_to_exit = all(departure.is_main and departure.exit_code is None for departure in departed)
+    return view.outcome is JobOutcome.FINISHED and (not departed or has_yet_to_exit)
 
 
 def is_whole_job_stopped(view: OutcomeView) -> bool:

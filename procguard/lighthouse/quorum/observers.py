@@ -1,9 +1,14 @@
 """Lets a starting replica fetch the job's training state without joining a quorum. Does no I/O.
 
-Such a replica is an *observer*. It does not count toward a quorum, and no quorum waits for it. At the next
-step boundary, the lighthouse (the quorum server) sends a special *transfer quorum* to the observer and to the
-up-to-date replicas, its *sources*. The sources send their state to the observer, and then request a regular
-quorum to continue training.
+A replica's first step can be slow, for example because it compiles the model. To keep its peers from waiting
+for that, a restarted replica B begins as an *observer*, for which no quorum waits:
+
+1. B sends a quorum request with ``observes``, which ``QuorumRequests`` passes to ``handle_request``.
+2. ``are_waiting`` ends the standing quorum, so A requests a new one. A pending ``member.request`` thus shows
+   that a replica is at a step boundary, where it can send its state.
+3. ``start_transfers`` answers both with a *transfer quorum*, which runs no step. A, the *source*, sends its
+   state to B, and then requests a regular quorum to continue training.
+4. B runs an uncommitted step on its own. It then joins with a regular request, and heals.
 """
 
 from __future__ import annotations
@@ -91,6 +96,7 @@ class Observers:
         # A time to live of 0 withdraws the request.
         if observes and not request.ttl_s:
             self._outbox.acknowledge(peer, Ack(KIND_OF[QuorumRequest], request.token))
+        # A member that has made a regular request already counts toward quorums, and cannot observe.
         elif observes and not member.has_requested:
             member.request_peer = peer
             record.waiting[member] = _Request(
@@ -99,7 +105,7 @@ class Observers:
             self._members.mark_changed(job.job_id)  # schedule a check of the observer's timeout
             # Answer a retry, because a client reconnects if it receives nothing.
             if earlier is not None:
-                self._outbox.send(peer, QuorumWaiting(Reason.QUORUM_STANDS, 0, 1, ()))
+                self._outbox.send(peer, QuorumWaiting(Reason.QUORUM_STANDS, have=0, need=1, missing=()))
         return observes
 
     def resend_reply(self, member: Member, peer: bytes, round: int) -> None:
@@ -128,24 +134,29 @@ class Observers:
         sources: dict[Member, Participant] = {}
         for member, request in list(record.waiting.items()):
             ahead = _sources_for(job, member, request)
-            ready = {peer: peer.request for peer in ahead if peer.request and not peer.request.stops}
+            ready = {
+                source: source.request for source in ahead if source.request and not source.request.stops
+            }
             if not member.live or now >= request.expires_at:
                 del record.waiting[member]
             elif ready and (can_form_quorum or len(ready) == len(ahead)):
                 served.append(member)
                 sources |= ready
             elif not ahead or job.shrink_only or self._has_timed_out(job, request, now):
-                # No source is available. List the up-to-date replicas without their addresses, so that the
-                # observer learns the job's step but does not try to fetch their state.
+                # No source is available, or the job admits no new replicas. List the sources' last known
+                # requests without their addresses, so that the observer learns the job's step but does not
+                # try to fetch their state.
                 unavailable_sources = [
-                    peer.health.request._replace(ranks=()) for peer in ahead if peer.health.request
+                    source.health.last_request._replace(ranks=())
+                    for source in ahead
+                    if source.health.last_request
                 ]
-                self._send(job, record, [member], {}, unavailable_sources)
+                self._send(job, record, [member], sources={}, unavailable_sources=unavailable_sources)
         # At the same step, the state that a later quorum has committed is the newer one.
         newest = max([(source.step, source.committed_in) for source in sources.values()], default=None)
         sources = {m: source for m, source in sources.items() if (source.step, source.committed_in) == newest}
         if served:
-            self._send(job, record, served, sources, [])
+            self._send(job, record, served, sources, unavailable_sources=[])
         return list(sources)
 
     def _has_timed_out(self, job: Job, request: _Request, now: float) -> bool:

@@ -1,17 +1,21 @@
 """How the lighthouse (the quorum server) handles quorum requests.
 
-Each replica (a *member* of the job) requests a quorum before a training step. This module collects the
-requests, asks the ``rules`` module whether a quorum can form, and answers all participants together. Members
-reuse a *standing quorum* for step after step, without new requests, until it is invalidated.
-
 ``Core`` calls ``request`` for each message, and then ``invalidate_standing`` and ``decide`` for each job that
-is marked as changed. A request's ``round`` is its sequence number, which a retry repeats. A *restored* quorum
-was formed by an earlier lighthouse and reported by its members. An *observer* is a starting replica that only
-fetches the state (see ``observers``).
+is marked as changed. With replicas (*members*) A and B:
 
-Three parties must agree to a quorum, in this order: ``rules`` counts the members, ``HealthMonitor.admit`` may
-quarantine some, and ``Launches.admit_quorum`` may wait for a newer state or find that the job has ended. A
-request with ``shrink_only`` closes the quorum to new replicas, and its ``stops`` announces a graceful stop.
+1. Both request a quorum before step 10. A request's ``round`` is its sequence number, which a retry repeats.
+2. In ``decide``, three parties must agree: ``rules`` counts the members, ``HealthMonitor.admit`` may
+   quarantine some, and ``QuorumGate`` may wait for a newer state or find that the job has ended.
+3. ``_form`` answers both. They have the same state and allow reuse (``can_stand``), so this is a standing
+   quorum: they train without further requests.
+4. An operator drains B, which sets its ``stop_scope``. B has not been told, so that is an ``unsent_stop``.
+   ``invalidate_standing`` announces a step at which both must request a quorum again.
+5. That quorum tells B in its ``stops`` field, and sets ``stop_sent_step``. B now ``is_leaving``, so A's next
+   quorum does not wait for it.
+
+A *restored* quorum was formed by an earlier lighthouse and reported by its members. An *observer* is a
+starting replica that only fetches the state. A request with ``shrink_only`` keeps new replicas out. A
+quorum's ``directive`` has additional instructions for its members.
 """
 
 from __future__ import annotations
@@ -25,16 +29,10 @@ from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.incidents.feed_events import add_divergence
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
-from procguard.lighthouse.outcome.launches import QuorumStart
+from procguard.lighthouse.outcome.quorum_gate import QuorumGate, QuorumStart
+from procguard.lighthouse.quorum import rules
 from procguard.lighthouse.quorum.observers import Observers
-from procguard.lighthouse.quorum.rules import (
-    Conditions,
-    Formed,
-    MemberStatus,
-    Waiting,
-    decide,
-    decide_fast_path,
-)
+from procguard.lighthouse.quorum.rules import Conditions, Formed, MemberStatus, Waiting
 from procguard.lighthouse.quorum.standing import CONFIRMED_EXIT_CAUSES, StandingQuorum
 from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
 from procguard.system.text import join_names
@@ -83,17 +81,13 @@ class QuorumRequests:
         self._ids = ids
         self._timers = timers
         self._outbox = outbox
+        self._gate = QuorumGate(members.launches, settings.join_timeout_s, outbox)
         self._observers = Observers(settings.observer_wait_s, members, ids, outbox)
 
     # --- requests
 
     def request(self, peer: bytes, request: QuorumRequest, now: float) -> None:
-        """Handle a ``QuorumRequest``.
-
-        A retried request gets the cached answer, unless the original answer may still be in transit. Each
-        participant receives a list of all ranks, so answering a thousand replicas of eight ranks each means
-        sending nearly a gigabyte. Duplicate answers would only add to that backlog.
-        """
+        """Handle a ``QuorumRequest``."""
         slot = self._members.find(peer, request.token)
         if slot is None:
             return
@@ -116,13 +110,7 @@ class QuorumRequests:
         if not is_outdated:  # do not reply on a stale request's connection, which may have closed
             member.request_peer = peer
         if participant.round == member.answered_round and member.answer is not None:
-            destination = peer, self._ids.epoch
-            if destination != member.answered_to or now >= member.answered_at + _estimate_send_time_s(
-                member.answer
-            ):
-                member.answered_to = destination
-                member.answered_at = now
-                self._outbox.send(peer, QuorumFormed(self._ids.epoch, member.answer))
+            self._answer_retry(peer, member, member.answer, now)
             return
         if is_outdated:
             self._outbox.counters["quorum requests of an older round"] += 1
@@ -145,6 +133,18 @@ class QuorumRequests:
         if job.requests_missing <= 0 or participant.shrink_only or job.has_standing_quorum:
             self._members.mark_changed(job.job_id)
 
+    def _answer_retry(self, peer: bytes, member: Member, answer: Quorum, now: float) -> None:
+        """Resend a quorum, unless the original may still be in transit on the same connection.
+
+        Each participant receives a list of all ranks, so answering a thousand replicas of eight ranks each
+        means sending nearly a gigabyte. Duplicate answers would only add to that backlog.
+        """
+        destination = peer, self._ids.epoch
+        if destination != member.answered_to or now >= member.answered_at + _estimate_send_time_s(answer):
+            member.answered_to = destination
+            member.answered_at = now
+            self._outbox.send(peer, QuorumFormed(self._ids.epoch, answer))
+
     def _record_request(
         self,
         job: Job,
@@ -161,25 +161,29 @@ class QuorumRequests:
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
         """Cancel a member's quorum request, and acknowledge it so that the member can leave the job."""
         participant = request.participant
-        # A request to stop the whole job overrides a request to stop one replica.
         if participant.stops:
-            stops, reason = max(
-                (member.stop_scope, member.stop_reason), (participant.stops, participant.stop_reason)
-            )
-            member.stop_scope = stops
-            member.stop_reason = reason
-            member.stop_sent_step = participant.step
-            self._members.mark_changed(member.job_id)
-            if stops is StopScope.JOB:  # peers receive the stop request with their next quorum
-                for other in self._members.jobs[member.job_id].live():
-                    if other.stop_scope is not StopScope.JOB and not other.is_leaving:
-                        other.stop_scope = stops
-                        other.stop_reason = reason
-                        other.stop_sent_step = None
+            self._record_own_stop(member, participant)
         self._outbox.defer(self._timers.stop, Timer.REQUEST, member)
         self._outbox.acknowledge(peer, Ack(KIND_OF[QuorumRequest], request.token))
         if member.request is not None:
             self.expire(member, now)
+
+    def _record_own_stop(self, member: Member, participant: Participant) -> None:
+        """Record that a member stops without a last quorum, and pass on a stop of the whole job."""
+        # A request to stop the whole job overrides a request to stop one replica.
+        stops, reason = max(
+            (member.stop_scope, member.stop_reason), (participant.stops, participant.stop_reason)
+        )
+        member.stop_scope = stops
+        member.stop_reason = reason
+        member.stop_sent_step = participant.step
+        self._members.mark_changed(member.job_id)
+        if stops is StopScope.JOB:  # peers receive the stop request with their next quorum
+            for other in self._members.jobs[member.job_id].live():
+                if other.stop_scope is not StopScope.JOB and not other.is_leaving:
+                    other.stop_scope = stops
+                    other.stop_reason = reason
+                    other.stop_sent_step = None
 
     def repeat_answer(self, peer: bytes, wanted: AnswerWanted, now: float) -> None:
         """Resend a cached quorum to a member that reports not having received it."""
@@ -236,18 +240,18 @@ class QuorumRequests:
         """Form the job's next quorum if possible. Otherwise record why it has to wait."""
         standing = job.standing
         conditions = Conditions(
-            job.min_replicas,
-            self._timers.is_running(Timer.SETTLE),  # members are still reconnecting after a restart
-            job.is_quorum_restored and not _previous_quorum_is_gone(job),
-            job.join_timeout_expired,
+            min_replicas=job.min_replicas,
+            settling=self._timers.is_running(Timer.SETTLE),  # members are still reconnecting after a restart
+            is_quorum_restored=job.is_quorum_restored and not _previous_quorum_is_gone(job),
+            join_timeout_expired=job.join_timeout_expired,
             is_quorum_in_use=standing is not None and standing.may_be_training(now),
         )
         # A rejoining replica cannot request a quorum until all of its ranks are back, so it is not counted.
         live = [member for member in self._health.eligible(job, now) if not member.is_rejoining]
         requests = [member.request if member.state is MemberState.ALIVE else None for member in live]
-        outcome: Formed | Waiting | None = decide_fast_path(requests, conditions)
+        outcome: Formed | Waiting | None = rules.decide_fast_path(requests, conditions)
         if outcome is None:
-            outcome = decide(self._statuses(job, live, now), job.last_quorum, conditions)
+            outcome = rules.decide(self._statuses(job, live, now), job.last_quorum, conditions)
         job.join_timeout_expired = False
         # A *source* is a member that sends its state to an observer.
         # The sources' requests were answered with the transfer. They send new ones when it is done.
@@ -265,7 +269,7 @@ class QuorumRequests:
         """Form the quorum that the rules allow, unless the health checks or the job's launch delay it."""
         admitted = self._health.admit(job, outcome.participants, now)
         if isinstance(admitted, list):
-            start = self._members.launches.admit_quorum(job, admitted, now)
+            start = self._gate.admit_quorum(job, admitted, now)
             if isinstance(start, Waiting):
                 self._set_waiting(job, start, now)
             else:
@@ -274,14 +278,16 @@ class QuorumRequests:
             # Decide again with the new set of members, without waiting for the join timeout a second time.
             job.join_timeout_expired = conditions.join_timeout_expired
             self.decide(job, now)
-        else:
-            self._set_waiting(job, admitted if isinstance(admitted, Waiting) else None, now)
+        elif isinstance(admitted, Waiting):
+            self._set_waiting(job, admitted, now)
+        else:  # a backoff after failed steps: no member is missing, and a timer leads to the next decision
+            self._set_waiting(job, None, now)
 
     def _wait_or_reject(self, job: Job, waiting: Waiting, live: Sequence[Member], now: float) -> None:
         """Let the members wait for a quorum, unless the peers that they lack have finished the job."""
         if waiting.reason is Reason.TOO_FEW_REPLICAS and not waiting.missing:
             participants = tuple([member.request for member in live if member.request])
-            if rejection := self._members.launches.reject_too_few(job, participants):
+            if rejection := self._gate.reject_too_few(job, participants):
                 # The rejection is delivered as a quorum whose directive forbids training.
                 self._form(job, Formed(participants, ()), rejection, now)
                 return
@@ -369,9 +375,9 @@ class QuorumRequests:
             MemberStatus(
                 m.replica_id,
                 m.incarnation,
-                m.state is MemberState.SUSPECT,
-                m.request,
-                m.has_requested and not m.overdue(now, join_timeout_s),
+                suspect=m.state is MemberState.SUSPECT,
+                request=m.request,
+                counts_toward_majority=m.has_requested and not m.overdue(now, join_timeout_s),
             )
             for m in live
         ]
@@ -497,7 +503,7 @@ def _pending_requests(job: Job) -> list[Participant]:
 
 def _has_departing_member(job: Job, standing: StandingQuorum) -> bool:
     return any(
-        member.unsent_stop is not StopScope.NONE or member.health.eviction is not None
+        member.unsent_stop is not StopScope.NONE or member.health.pending_blame is not None
         for member in job.members.values()
         if standing.has_member(member.replica_id, member.incarnation)
     )

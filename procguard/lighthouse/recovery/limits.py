@@ -24,7 +24,7 @@ def with_attempt(history: JobHistory, report: AttemptReport) -> JobHistory:
     """Add an attempt's time and steps, however it has ended.
 
     A renewed torchelastic watchdog timer counts as progress. The attempt's length is also deducted from the
-    time for which the policy's temporary measures remain in force.
+    policy's countdowns, such as ``standby_blamed_s``, for which its temporary measures remain in force.
     """
     step = report.last_step
     incident = history.incident
@@ -50,15 +50,18 @@ def with_attempt(history: JobHistory, report: AttemptReport) -> JobHistory:
 def with_failure(before: JobHistory, report: AttemptReport, restart_count: int) -> JobHistory:
     """Add an attempt that has failed. ``restart_count`` is the one that it ran with."""
     history = with_attempt(before, report)
-    # The weights have become NaN again in the steps that the job repeated.
+    # The weights have become NaN again in the steps that the job repeated. The policy allows another such
+    # restart only on an untried spare, and then lets training continue, so they need no limit.
     if report.has_repeated_nan and not report.limits.is_stalled_explicit:
-        return history  # the spares limit these restarts, and training can continue after the last one
+        return history
     has_advanced = history.highest_step != before.highest_step or report.has_renewed_timer
     # A script that reports neither steps nor timers would always look stalled, so its restarts do not count.
     reports_progress = history.highest_step is not None or history.has_timers
     if report.limits.is_stalled_explicit and history.earlier_launches_s:
-        reports_progress = True
+        reports_progress = True  # an earlier launch has reported steps, even if this one never gets that far
     incident = history.incident
+    # ``stepless_failures`` counts the failures since the last step. So it is 1 after an attempt with steps,
+    # and one more than the number of stepless restarts.
     incident = incident._replace(
         failures=incident.failures + 1, stepless_failures=incident.stepless_failures + 1
     )
@@ -90,18 +93,21 @@ def pause_s(history: JobHistory) -> float:
 
 
 def reached_limit(
-    failed: Decision, incident: OpenIncident, limits: RestartLimits, *, has_remedy: bool
+    started_by: Decision, incident: OpenIncident, limits: RestartLimits, *, has_remedy: bool
 ) -> str:
-    """Return the option that ends the job after the attempt that ``failed`` describes, or an empty string.
+    """Return the option that ends the job after a failed attempt, or an empty string.
 
-    ``has_remedy`` means that something is left to try, such as a spare.
+    ``started_by`` is the decision that started the attempt. ``has_remedy`` means that something is left to
+    try, such as a spare.
     """
     is_stalled = limits.stalled is not None and incident.stalled_restarts >= limits.stalled
     # A limit that the user has set applies exactly, without the retry period.
     if is_stalled and limits.is_stalled_explicit:
         return STALLED_RESTARTS
     # The last attempt must begin after the retry period, or it could not outlast an outage of that length.
-    if has_remedy or time_left_s(failed.history) - failed.pause_s >= PAUSE_S_MIN:
+    # With 30 s left at the decision and a pause of 20 s, this one began 10 s too early to be the last.
+    left_at_start_s = time_left_s(started_by.history) - started_by.pause_s
+    if has_remedy or left_at_start_s >= PAUSE_S_MIN:
         return ""
     if is_stalled:
         return STALLED_RESTARTS

@@ -1,20 +1,18 @@
-"""Decides which of the ready nodes run the next attempt.
+"""Decides which of the ready nodes run the next *attempt*, which is one start of the workers.
 
-A node is *unwanted* if an operator has drained it, if it is one end of a broken link, or if ``FAILURES_MAX``
-failures began on it. It is *excluded* as long as a round can form without it. An excluded node waits like a
-spare, so it keeps hosting the lighthouse, and returns if the job would otherwise have too few nodes.
+After each attempt, ``policy.decide`` updates the immutable ``NodeHistory`` with ``aged`` and
+``with_failure``, and then calls ``place``. The last attempt's nodes are the *members*. With spares B and C:
 
-An exclusion for failures begins a *trial*. If the same rank fails on its new node, that node may be faulty
-too, so the rank moves to the next spare. Once no spare is left, all these nodes are cleared. If the
-last one then fails again without a step, the node whose failure is the oldest gets another turn.
-
-An *attempt* is one start of the workers. The nodes of the last attempt are the *members*, and a *spare* is a
-node that waits. After each attempt, ``policy.decide`` updates the immutable ``NodeHistory`` with ``aged`` and
-``with_failure``, and then calls ``place``.
+1. Rank 3 fails twice on node A. A is now *unwanted*, like a drained node or one end of a broken link.
+2. ``place`` *excludes* A, because B can replace it. A waits like a spare, so it can keep hosting the
+   lighthouse, and returns if the job would otherwise have too few nodes.
+3. This begins a *trial*: was the node faulty, or is it the rank's code or data? Rank 3 soon fails on B too,
+   which becomes one of the trial's ``followers``. B may also be faulty, so the rank moves on to C.
+4. It fails on C, and no spare is left. The nodes were not the cause, so all three are *cleared* of blame.
+5. If it fails on C again without a step, the node whose failure is the oldest gets another turn.
 
 ``NodeHistory.failures`` names a node once per failure, and expires. ``suspects`` keeps the order of the
-failures even after that, to choose among the spares. A trial's ``followers`` are the nodes on which its rank
-has failed since it left the first node.
+failures even after that, to choose among the spares. ``reasons`` has the texts for the console.
 """
 
 from __future__ import annotations
@@ -48,7 +46,7 @@ class Cluster(NamedTuple):
     min_nodes: int = 0
     max_nodes: int = 0
     can_exclude: bool = False
-    """Whether all members can hand over their ranks."""
+    """Whether all members can pass their snapshots on to a replacement. torchrun's agents cannot."""
 
 
 class Placement(NamedTuple):
@@ -73,9 +71,10 @@ def spares(history: NodeHistory, cluster: Cluster, tried: Collection[str]) -> se
     """Return the waiting nodes that could replace a member, apart from those in ``tried``."""
     if not cluster.can_exclude:
         return set()
-    # A job that may shrink does that instead of taking back a node that was excluded for its failures.
-    may_shrink = len(cluster.members) > cluster.min_nodes
-    unwanted = _unwanted(history if may_shrink else history._replace(failures=()), cluster)
+    if len(cluster.members) <= cluster.min_nodes:
+        # The job cannot shrink, so even a node that was excluded for its failures counts as a spare.
+        history = history._replace(failures=())
+    unwanted = _unwanted(history, cluster)
     return set(cluster.ready) - {*cluster.members, *tried, *(exclusion.node for exclusion in unwanted)}
 
 
@@ -100,17 +99,22 @@ def with_failure(
     history = history._replace(suspects=(*(name for name in history.suspects if name != node), node))
     # A script that needs hours to fail again, such as by leaking memory, gets a longer trial.
     length_s = max(TRIAL_S_MIN, 2 * ran_s)
-    if trial and trial.rank == origin.rank and (trial.followers or trial.node != node):
+    has_rank_moved = trial is not None and (bool(trial.followers) or trial.node != node)
+    if trial and trial.rank == origin.rank and has_rank_moved:
+        failed_here_last_time = trial.followers[-1:] == (node,)
         history = _with_trial_failure(history, trial._replace(length_s=length_s), node, cluster)
-        if trial.followers[-1:] == (node,) and is_stuck and spares(history, cluster, ()):
-            return _blamed(
+        if failed_here_last_time and is_stuck and spares(history, cluster, tried=()):
+            # The trial may just have cleared this node, but staying on it gets the job nowhere (step 5).
+            return _with_unwanted(
                 history, node, f"rank {trial.rank} keeps failing there, and other nodes may have recovered"
             )
         return history
     if not reason and history.failures.count(node) + 1 < FAILURES_MAX:
         return _with_failure_count(history, node, history.failures.count(node) + 1)
     trial = None if origin.rank is None else Trial(node, origin.rank, length_s)
-    return _blamed(history, node, reason or f"{FAILURES_MAX} failures began on it")._replace(trial=trial)
+    return _with_unwanted(history, node, reason or f"{FAILURES_MAX} failures began on it")._replace(
+        trial=trial
+    )
 
 
 def cleared(history: NodeHistory, names: Collection[str], cluster: Cluster, reason: str) -> NodeHistory:
@@ -162,11 +166,11 @@ def _with_trial_failure(history: NodeHistory, trial: Trial, node: str, cluster: 
     history = history._replace(trial=trial._replace(followers=(*followers, node)))
     tried = list(dict.fromkeys([trial.node, *followers, node]))
     if spares(history, cluster, tried):
-        return _blamed(history, node, f"rank {trial.rank} failed there too")
+        return _with_unwanted(history, node, f"rank {trial.rank} failed there too")
     return cleared(history, tried, cluster, f"rank {trial.rank} failed on every node that it ran on")
 
 
-def _blamed(history: NodeHistory, node: str, reason: str) -> NodeHistory:
+def _with_unwanted(history: NodeHistory, node: str, reason: str) -> NodeHistory:
     """Make a node unwanted, by raising its failure count to the limit."""
     others = [exclusion for exclusion in history.reasons if exclusion.node != node]
     return _with_failure_count(history, node, FAILURES_MAX)._replace(

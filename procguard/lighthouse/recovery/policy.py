@@ -56,7 +56,10 @@ class Attempt(NamedTuple):
     ran_s: float = 0.0
     """Its length, if no node reports that."""
     is_decision_shared: bool = True
-    """Whether all nodes follow the decision. Ranks must agree on their buffers and on repeating a NaN."""
+    """Whether all nodes follow the decision, which torchrun's agents and earlier releases do not.
+
+    Ranks must agree on their buffers and on repeating a NaN, so those measures require it.
+    """
 
 
 class NextAttempt(NamedTuple):
@@ -66,37 +69,40 @@ class NextAttempt(NamedTuple):
 
 def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
     """Return how and where the job runs next, or a decision that ends it."""
+    # 1. Add the attempt.
     report = _combined(attempt)
     previous = attempt.decision
     if attempt.has_failed:
         history = limits.with_failure(previous.history, report, attempt.restart_count)
     else:
         history = limits.with_attempt(previous.history, report)
+
+    # 2. Look for something to blame.
     history = _judge_standby(history, attempt, report)
     history = _judge_buffers(history, attempt, report)
     origin = _origin(attempt, report, history)
     history = _with_origin(history, origin, cluster)
+    earlier_evidence = nodes.aged(attempt.node_history, report.ran_s)
+    evidence = _judge_nodes(earlier_evidence, origin, previous, history, report, cluster)
 
-    node_history = nodes.aged(attempt.node_history, report.ran_s)
-    placement = nodes.place(_judge_nodes(node_history, origin, previous, history, report, cluster), cluster)
+    # 3. Choose the nodes.
+    placement = nodes.place(evidence, cluster)
     # Each node is a reason to continue only once, so that an incident cannot move in circles.
     replaced = set(cluster.members) - {*placement.nodes, *history.incident.replaced}
     has_moved = bool(replaced)
-    # A repeated NaN does not end the job here: the spares limit those restarts, and then training continues.
+
+    # 4. End the job at a limit. Restarts for a repeated NaN end in another way (see ``_retries_nan``).
     if attempt.has_failed and not report.has_repeated_nan:
         has_remedy = has_moved or _begins_to_free_memory(previous, history)
         if option := limits.reached_limit(previous, history.incident, report.limits, has_remedy=has_remedy):
-            return _end(limits.describe(option, history), history, node_history, cluster)
+            return _end(limits.describe(option, history), history, earlier_evidence, cluster)
 
+    # 5. Choose how to restart.
     if has_moved:
         history = _with_replaced(history, replaced, report.ran_s, cluster)
     placed = cluster._replace(members=placement.nodes)
     has_spare = bool(nodes.spares(placement.history, placed, history.incident.nodes))
-    # This tells the workers whether to request another restart if a NaN is repeated.
-    retries_nan = previous.retries_nan
-    if report.has_nan:
-        # Another restart for a NaN can help only if it runs on other hardware.
-        retries_nan = has_moved if report.has_repeated_nan and attempt.has_failed else has_spare
+    retries_nan = _retries_nan(attempt, report, has_moved=has_moved, has_spare=has_spare)
     has_same_nodes = set(placement.nodes) == set(cluster.members)
     # A pause lets an outage pass. It is of no use against a NaN, or if the faulty node was just replaced.
     can_waiting_help = attempt.has_failed and not (has_moved or report.has_nan)
@@ -111,13 +117,31 @@ def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
         history=history,
     )
     if can_waiting_help and history.incident.failed_resumes >= FAILED_RESUMES_MIN:
-        # A spare is of use only if the failures point to a node.
-        planned = decision._replace(has_spare=has_spare and origin is not None)
-        # The snapshot itself may cause the failures. An older state loses steps, so only the last attempt
-        # uses one.
-        is_last = limits.limit_on_failure(planned, AttemptReport(report.limits), attempt.restart_count + 1)
-        decision = decision._replace(uses_older_state=bool(is_last))
+        # The snapshot may cause the failures. An older state loses steps, so only the last attempt uses one.
+        decision = decision._replace(uses_older_state=_would_be_last(decision, attempt, report, origin))
     return NextAttempt(_explained(decision, attempt, has_moved=has_moved), placement)
+
+
+def _retries_nan(attempt: Attempt, report: AttemptReport, *, has_moved: bool, has_spare: bool) -> bool:
+    """Return whether the workers should request another restart if a NaN returns. Only other hardware helps.
+
+    1. The weights become NaN, and the job goes back to repeat the steps. The result is True if a spare waits.
+    2. The NaN returns on node A, and the spare replaces A. The result stays True while nodes are replaced.
+    3. The NaN returns, and no untried node is left. The result is False, so training continues with the NaN.
+    """
+    if not report.has_nan:
+        return attempt.decision.retries_nan
+    return has_moved if report.has_repeated_nan and attempt.has_failed else has_spare
+
+
+def _would_be_last(
+    decision: Decision, attempt: Attempt, report: AttemptReport, origin: FailureOrigin | None
+) -> bool:
+    """Return whether the job would end if the attempt that ``decision`` starts failed without a step."""
+    # A spare is of use only if the failures point to a node.
+    planned = decision._replace(has_spare=decision.has_spare and origin is not None)
+    without_steps = AttemptReport(report.limits)
+    return bool(limits.limit_on_failure(planned, without_steps, attempt.restart_count + 1))
 
 
 def _combined(attempt: Attempt) -> AttemptReport:
@@ -152,13 +176,13 @@ def _judge_standby(history: JobHistory, attempt: Attempt, report: AttemptReport)
 
 
 def _judge_buffers(history: JobHistory, attempt: Attempt, report: AttemptReport) -> JobHistory:
-    """Blame the snapshot buffers for an OOM kill, or clear them if it happened without them."""
+    """Blame the snapshot buffers for an OOM kill, or exonerate them if it happened without them."""
     has_failed = attempt.has_failed or attempt.has_failed_warm
     if not (has_failed and report.ran_out_of_memory and attempt.is_decision_shared):
         return history
     if attempt.decision.frees_memory:  # a script that leaks memory needs its snapshots to get anywhere
         return history._replace(buffers_blamed_s=0.0, buffers_cleared_s=MEMORY_EVIDENCE_S)
-    # The buffers are *cleared* of blame while the script is known to run out of memory without them.
+    # The buffers stay exonerated while the script is known to run out of memory without them.
     if history.buffers_cleared_s and history.incident.stalled_restarts < STALLED_OOM_KILLS_MAX:
         return history
     return history._replace(buffers_blamed_s=MEMORY_EVIDENCE_S)
@@ -195,7 +219,7 @@ def _with_origin(history: JobHistory, origin: FailureOrigin | None, cluster: Clu
 
 
 def _judge_nodes(
-    known: NodeHistory,
+    evidence: NodeHistory,
     origin: FailureOrigin | None,
     previous: Decision,
     history: JobHistory,
@@ -208,22 +232,23 @@ def _judge_nodes(
     job.
     """
     if origin is None:
-        return known
+        return evidence
     reason = ""
-    if nodes.spares(known, cluster, history.incident.nodes):
+    if nodes.spares(evidence, cluster, history.incident.nodes):
         if report.has_nan:
             reason = "its own gradients were NaN in the repeated step"
         elif limits.reached_limit(previous, history.incident, report.limits, has_remedy=False):
             reason = "the last failure began on it, and the job would otherwise end"
     reports_steps = history.highest_step is not None or history.earlier_launches_s > 0
     is_stuck = reports_steps and report.last_step is None
-    return nodes.with_failure(known, origin, report.ran_s, cluster, reason=reason, is_stuck=is_stuck)
+    return nodes.with_failure(evidence, origin, report.ran_s, cluster, reason=reason, is_stuck=is_stuck)
 
 
 def _with_replaced(history: JobHistory, names: set[str], ran_s: float, cluster: Cluster) -> JobHistory:
     """Record the replaced nodes, and deduct the last attempt from the incident's duration.
 
-    The search for a faulty node must not use up the time that an outage may need next.
+    An incident may last up to 15 minutes before the default limits apply, so that the job outlasts an outage
+    of its storage, for example. The search for a faulty node must not use up that time.
     """
     incident = history.incident
     replaced = tuple(sorted(cluster.hosts.keys() & {*incident.replaced, *names}))
@@ -234,15 +259,15 @@ def _with_replaced(history: JobHistory, names: set[str], ran_s: float, cluster: 
 # --- the result ---
 
 
-def _end(reason: str, history: JobHistory, known: NodeHistory, cluster: Cluster) -> NextAttempt:
+def _end(reason: str, history: JobHistory, evidence: NodeHistory, cluster: Cluster) -> NextAttempt:
     """Return the decision that ends the job.
 
     Keep the nodes that have seen the last failure, because they report it.
     """
     # Withdraw the blame from those nodes, or ``place`` would leave them out.
-    known = nodes.cleared(known, history.incident.nodes, cluster, "other nodes did not help")
+    evidence = nodes.cleared(evidence, history.incident.nodes, cluster, "other nodes did not help")
     same_size = cluster._replace(max_nodes=max(cluster.min_nodes, len(cluster.members)))
-    return NextAttempt(Decision(reason, ends_job=True, history=history), nodes.place(known, same_size))
+    return NextAttempt(Decision(reason, ends_job=True, history=history), nodes.place(evidence, same_size))
 
 
 def _explained(decision: Decision, attempt: Attempt, *, has_moved: bool) -> Decision:

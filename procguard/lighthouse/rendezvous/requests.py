@@ -1,19 +1,18 @@
 """The message handlers of the lighthouse's rendezvous backend for elastic agents, such as torchrun's.
 
-A *run* consists of the agents, one per node, that share a run ID. The lighthouse (the coordination server)
-tracks them as the members of one job, with a ``Slot`` for each agent process. A *round* is one attempt to run
-the workers on a fixed set of nodes.
+A ``Run`` consists of the agents, one per node, that share a run ID. To reuse the failure detection of
+replicas, they join a ``Job`` named ``rdzv/RUN_ID``, so a ``replica_id`` here is a node's name. With two
+nodes:
 
-The handlers record incoming messages. The lighthouse then calls ``decide`` once for each run that has
-changed.
+1. Each agent repeats a report of its whole state, whose ``serial`` changes with that state. An ``offer`` in
+   it requests a place in the next round. ``report`` records it, and marks the job as changed.
+2. ``Core`` then calls ``decide``. With both offers in, that forms a round and sends it to the nodes.
+3. The agents exchange addresses through ``store``, and start their workers.
+4. A worker fails, or a node is evicted (see ``silent_nodes``). ``decide`` broadcasts that the round is
+   canceled. The agents stop their workers, and send new offers.
 
-Each agent repeats its whole state in a report (see ``client.rendezvous.session``), whose ``serial`` changes
-with that state. An ``offer`` in it requests a place in the next round. A ``claim`` is the node's copy of its
-round, which it sends only to a lighthouse that has restarted. A run is *settling* while nodes may still
-reconnect after such a restart.
-
-With replicas, each replica that spans several nodes has its own run, and ``offer.replica`` names it in the
-training job. That job's ``launch`` knows whether another replica has the same state.
+After a lighthouse restart, reports include a ``claim``, the node's copy of its round. The run is *settling*
+while other nodes may still reconnect: they do not count as lost, and no round forms.
 """
 
 from __future__ import annotations
@@ -22,19 +21,18 @@ from collections.abc import Iterable
 
 from procguard.lighthouse.events import Outbox, SendMessage
 from procguard.lighthouse.ids import IdSequence
-from procguard.lighthouse.leases import EVICTION_RECHECK_S, Leases
+from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList
-from procguard.lighthouse.members import Job, Slot, Trigger
+from procguard.lighthouse.members import Job
 from procguard.lighthouse.rendezvous.formation import wait_timeout_s
 from procguard.lighthouse.rendezvous.node_state import LiveNode
-from procguard.lighthouse.rendezvous.replacement import is_predecessor_lost, mirrored_step, replaceable_node
+from procguard.lighthouse.rendezvous.replacement import mirrored_step
 from procguard.lighthouse.rendezvous.run import Run
-from procguard.lighthouse.timers import Timer, Timers, reconnect_timeout_s
+from procguard.lighthouse.rendezvous.silent_nodes import SilentNodes
+from procguard.lighthouse.timers import Timer, Timers
 from procguard.system.text import join_names
-from procguard.wire.messages import Cause, CauseKind, Settings, StopScope
-from procguard.wire.node_list_messages import LeaseUpdate
+from procguard.wire.messages import Cause, Settings, StopScope
 from procguard.wire.rendezvous_messages import (
-    HostedReplica,
     NodeOffer,
     NodeReport,
     RoundAssignment,
@@ -48,8 +46,6 @@ from procguard.wire.rendezvous_messages import (
 from procguard.wire.snapshot_messages import MemberState, RunView
 
 JOB_PREFIX = "rdzv/"
-EVICTION_DELAY_S_MAX = 600.0
-"""A silent node's eviction may be postponed for this long or for the quorum timeout, if that is longer."""
 
 INITIAL_STATUS = Run("").status(0)
 
@@ -67,6 +63,7 @@ class RendezvousRequests:
         outbox: Outbox,
     ) -> None:
         self.runs: dict[str, Run] = {}
+        self.silent_nodes = SilentNodes(settings, self.runs, members, timers)
         self._settings = settings
         self._members = members
         self._leases = leases
@@ -96,15 +93,11 @@ class RendezvousRequests:
             self._outbox.send(peer, INITIAL_STATUS._replace(epoch=self._ids.epoch))
             return
         if report.claim is not None:
-            # There are two timers. The run's is the general time to reconnect. The job's gives the round's
-            # missing nodes their keep-alive timeout, and stops early if none is missing.
-            run.round_reported_at = now
-            self._timers.start(Timer.NODES_RECONNECT, run, now, reconnect_timeout_s(self._settings))
-            keep_alive_s = max((node.offer.keep_alive_s for node in report.claim.nodes), default=0.0)
-            self._timers.start(Timer.NODES_RECONNECT, self._members.jobs[job_id], now, keep_alive_s)
+            self.silent_nodes.await_reconnects(run, report.claim, now)
         is_new = run.serial_of(name, report.incarnation) != report.serial or report.claim is not None
         if name in run.nodes and run.nodes[name].has_handed_over != report.has_handed_over:
-            is_new = True  # a handover does not change the report's serial number
+            # An excluded node has saved its snapshot for its replacement, which does not change ``serial``.
+            is_new = True
         rejection = run.report(peer, name, report)
         if rejection is not None:
             self._outbox.send(peer, rejection)
@@ -117,15 +110,23 @@ class RendezvousRequests:
             run.unanswered[name] = max(report.serial, run.unanswered.get(name, 0))
             self._members.mark_changed(job_id)
         elif name not in run.unanswered:
-            status = run.status(self._ids.epoch, report.serial)
-            offer = run.nodes[name].offer
-            if status.waiting.reason is RoundReason.TOO_FEW_NODES and self._has_running_peer(offer):
-                # Like a spare, the node need not time out: ``node_list`` may regroup it after the next loss.
-                status = status._replace(waiting=status.waiting._replace(reason=RoundReason.GOES_ON))
-            self._outbox.send(peer, status)
+            self._outbox.send(peer, self._status_for_repeat(run, name, report.serial))
+
+    def _status_for_repeat(self, run: Run, name: str, serial: int) -> RunStatus:
+        """Return the answer to a report that has already been applied.
+
+        Each replica that spans several nodes has its own run. If it lacks a node while another replica
+        trains, its survivors are told that the job ``GOES_ON``. Like spares, they then need not time out,
+        because they can complete another replica after the next loss.
+        """
+        status = run.status(self._ids.epoch, serial)
+        offer = run.nodes[name].offer
+        if status.waiting.reason is RoundReason.TOO_FEW_NODES and self._has_running_peer(offer):
+            return status._replace(waiting=status.waiting._replace(reason=RoundReason.GOES_ON))
+        return status
 
     def _has_running_peer(self, offer: NodeOffer | None) -> bool:
-        """Return whether another replica of the offer's job has a round that continues."""
+        """Return whether another replica of the same training job has a round that continues."""
         if offer is None or offer.replica is None:
             return False
         rounds = (run.round for run in self.runs.values() if not run.cancel_reason and run.end is RunEnd.OPEN)
@@ -175,93 +176,14 @@ class RendezvousRequests:
         run.is_failure_confirmed = True
         self._members.mark_changed(run.job_id)
 
-    def evict_replaceable_nodes(self, lease: LeaseUpdate | None, now: float) -> None:
-        """Stop waiting for silent nodes before their timeout, where ``replacement`` allows it."""
-        for job_id in sorted(self.runs.keys() & self._members.jobs.keys()):
-            run = self.runs[job_id]
-            job = self._members.jobs[job_id]
-            if self._timers.is_running(Timer.NODES_RECONNECT, job):
-                # After a takeover, the lease shows how long the previous lighthouse's node has been silent.
-                if lease is not None and is_predecessor_lost(run, lease):
-                    self._timers.stop(Timer.NODES_RECONNECT, job)
-                    self._members.mark_changed(job_id)
-            # A node is replaceable if a spare is waiting, and a mirror or a checkpoint has its state.
-            elif slot := replaceable_node(run, _slots(job), self._settings.heartbeat_timeout_s, now):
-                cause = Cause(CauseKind.HEARTBEAT_TIMEOUT, text=f"none for {now - slot.heartbeat_at:.3f} s")
-                self._members.end_rank(slot, Trigger.LEASE_EXPIRED, cause, now)
-
-    def should_postpone_eviction(self, slot: Slot, now: float) -> bool:
-        """Return whether to postpone the eviction of a silent node.
-
-        Eviction is postponed in any of these cases:
-
-        - All other nodes are silent too, which suggests that the lighthouse itself is cut off.
-        - The run's workers hold the only up-to-date copy of the training state.
-        - The run's workers have finished training but have not exited yet.
-        """
-        member = slot.member
-        run = self.runs.get(member.job_id)
-        if run is None or run.round is None or run.cancel_reason or run.end is not RunEnd.OPEN:
-            return False
-        offers = [node.offer for node in run.round.nodes if node.incarnation == member.incarnation]
-        if not offers:
-            return False
-        replica = offers[0].replica
-        is_any_reachable = any(
-            self._stayed_reachable(slot, run, now) for slot in _slots(self._members.jobs[run.job_id])
-        )
-        return self._should_keep_waiting(replica, now - slot.heartbeat_at, is_outage=not is_any_reachable)
-
-    def _should_keep_waiting(
-        self, replica: HostedReplica | None, silent_s: float, *, is_outage: bool = False
-    ) -> bool:
-        """Return whether to keep waiting for a silent node. If not, mark ``replica`` as restarting.
-
-        ``replica`` is the data-parallel replica that the node's workers belong to, if any.
-        """
-        launch = self._members.launches.latest.get(replica.job_id) if replica else None
-        holder = launch.members.get(replica.group) if launch and replica else None
-        if silent_s < max(EVICTION_DELAY_S_MAX, replica.quorum_timeout_s if replica else 0.0):
-            if is_outage or (holder and holder.launch and holder.launch.may_lose_state_without(holder)):
-                return True
-            if launch and replica and launch.current_record().awaits_exit_of(replica.group):
-                return True
-        if holder is not None:
-            # Its state is about to be lost, so it must no longer count as a copy when another replica goes
-            # silent.
-            holder.is_restarting = True
-        return False
-
-    def _stayed_reachable(self, slot: Slot, run: Run, now: float) -> bool:
-        """Return whether this node has been continuously reachable for the run's keep-alive timeout.
-
-        If so, another node's silence cannot be blamed on a lighthouse outage.
-        """
-        has_heartbeat = now - slot.heartbeat_at <= self._settings.heartbeat_timeout_s
-        return (
-            has_heartbeat
-            and not (slot.suspect or slot.stopped)
-            and now - slot.responsive_since >= run.keep_alive_s
-        )
-
     def decide(self, job: Job, now: float) -> None:
         """Update a run after a change in its job, and notify its nodes."""
         run = self.runs.get(job.job_id)
         if run is None:
             return
         live = {m.replica_id: LiveNode(m.incarnation, m.state is MemberState.SUSPECT) for m in job.live()}
-        settling = self._timers.is_running(Timer.SETTLE) or self._timers.is_running(
-            Timer.NODES_RECONNECT, run
-        )
         ended = _departed_nodes(job, run.round)
-        if run.cancel_reason or not run.has_missing_nodes(live, ended):
-            self._timers.stop(Timer.NODES_RECONNECT, job)
-        elif run.round and not (settling or self._timers.is_running(Timer.NODES_RECONNECT, job)):
-            # A node of this round has not reconnected after the lighthouse restarted.
-            replica = run.round.nodes[0].offer.replica
-            if self._should_keep_waiting(replica, now - run.round_reported_at):
-                self._timers.start(Timer.NODES_RECONNECT, job, now, EVICTION_RECHECK_S)
-        settling |= self._timers.is_running(Timer.NODES_RECONNECT, job)
+        settling = self.silent_nodes.update_reconnect_wait(job, run, live, ended, now)
         run.update(live, ended, settling=settling)
         _apply_drains(job, run)
         if run.is_abandoned(live) and not settling:
@@ -274,7 +196,7 @@ class RendezvousRequests:
             self._answer(run, run.store.end())
         outcome = run.form(live, self._ids.epoch, settling=settling)
         run.record_time(now)
-        self._set_timer(run, now)
+        self._update_join_timer(run, now)
         self._tolerate_stalls(job, run, now)
         awaits_confirmation = run.exceeds_restart_limit and not run.is_failure_confirmed
         self._timers.run_while(
@@ -298,7 +220,7 @@ class RendezvousRequests:
             for slot in member.slots.values():
                 self._leases.set_min_timeouts(slot, run.keep_alive_s, grace_s, now)
 
-    def _set_timer(self, run: Run, now: float) -> None:
+    def _update_join_timer(self, run: Run, now: float) -> None:
         """Start or stop the timeout for nodes to join. Restart it if ``run.waiting.reason`` has changed."""
         length_s = wait_timeout_s(run.waiting, run.limits) if run.limits else None
         if run.last_status is None or run.waiting.reason is not run.last_status.waiting.reason:
@@ -339,10 +261,6 @@ class RendezvousRequests:
         for name, answer in answers:
             if name in run.nodes:
                 self._outbox.send(run.nodes[name].peer, answer)
-
-
-def _slots(job: Job) -> Iterable[Slot]:
-    return (slot for member in job.members.values() if member.live for slot in member.slots.values())
 
 
 def _apply_drains(job: Job, run: Run) -> None:

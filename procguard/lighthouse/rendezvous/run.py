@@ -81,34 +81,10 @@ class Run:
         self.keep_alive_s = 0.0
         """The longest keep-alive timeout that any node has requested."""
         self.round: RoundAssignment | None = None
-        self.round_reported_at = -inf
-        """After a lighthouse restart, the last time that a node reported which round it is in."""
-        self.cancel_reason = ""
-        """Why the current round was canceled, or empty if it is still running."""
-        self._cancel_cause = CancelCause()
-        self._purpose = ""
-        """Why the round was ended deliberately, such as ``DRAIN``, or empty."""
-        self._absences: dict[str, Absence] = {}
-        """The nodes that dropped out after something else had canceled the round."""
-        self.finished: dict[str, Finish] = {}
-        """The nodes whose workers succeeded in the current round, including nodes that have since left."""
-        self.failure = ""
-        """A description of the worker failure that canceled the current round, or empty.
-
-        The failure counts toward the restart limit when the next round forms. If a node turns out to be lost
-        before then, the lost node is taken to be the cause, and the failure does not count.
-        """
-        self.is_failure_confirmed = False
-        """Whether enough time has passed since ``failure`` to rule out a lost node as its cause."""
         self.restart_count = 0
         self.end = RunEnd.OPEN
         self.end_reason = ""
         self.waiting = NOT_WAITING
-        self.wait_expired = False
-        """Whether the wait for more nodes has timed out. Cleared by the next attempt to form a round."""
-        self.unanswered: dict[str, int] = {}
-        """For each node, the sequence number of its report that still needs an answer."""
-        self.last_status: RunStatus | None = None
         self.store = Store(0)
         self.notes = Notes()
         """Values that nodes share, such as worker states. Unlike ``store``, they outlive a canceled round."""
@@ -116,14 +92,41 @@ class Run:
         """The recovery policy's evidence against nodes."""
         self._excluded: tuple[Exclusion, ...] = ()
         """The nodes that this round has left out, or that the next one is about to."""
-        self._origin: FailureOrigin | None = None
-        """Where this round's failure began, if a node has reported that."""
         self._ran_s = 0.0
         self._running_since: float | None = None
         self._highest_round_number = 0
         """Keeps round numbers increasing, even if all nodes are evicted and then rejoin."""
         self._ranks: dict[tuple[str, Incarnation], int] = {}
         """The group rank of each node in the current round, by name and incarnation."""
+
+        # How the current round has ended. The first reason to cancel it stays. However, workers also fail
+        # when a peer stops, so a ``failure`` is withdrawn if a deliberate restart (``_restart_for``) or a
+        # lost node (``update``) turns out to explain it.
+        self.cancel_reason = ""
+        """Why the current round was canceled, or empty if it is still running."""
+        self._cancel_cause = CancelCause()
+        """The kind and node of ``cancel_reason``, which is only text."""
+        self._purpose = ""
+        """Why the round was ended deliberately, such as ``DRAIN``, or empty."""
+        self._absences: dict[str, Absence] = {}
+        """The nodes that dropped out after something else had canceled the round."""
+        self.finished: dict[str, Finish] = {}
+        """The nodes whose workers succeeded in the current round, including nodes that have since left."""
+        self.failure = ""
+        """The worker failure that canceled the round, or empty. It counts toward the restart limit."""
+        self._origin: FailureOrigin | None = None
+        """Where this round's failure began, if a node has reported that."""
+
+        # Set from outside, by the owners of the timers and connections (``requests``, ``silent_nodes``).
+        self.round_reported_at = -inf
+        """After a lighthouse restart, the last time that a node reported which round it is in."""
+        self.is_failure_confirmed = False
+        """Whether enough time has passed since ``failure`` to rule out a lost node as its cause."""
+        self.wait_expired = False
+        """Whether the wait for more nodes has timed out. Cleared by the next attempt to form a round."""
+        self.unanswered: dict[str, int] = {}
+        """For each node, the sequence number of its report that still needs an answer."""
+        self.last_status: RunStatus | None = None
 
     # --- node reports
 
@@ -176,7 +179,7 @@ class Run:
             if report.origin:
                 self._cancel_cause = self._cancel_cause._replace(shared_cause=report.origin.shared_cause)
         if report.end is not RunEnd.OPEN:
-            self.finish(report.end, report.end_reason)
+            self._end_run(report.end, report.end_reason)
         node.offer = report.offer
         # ``FINAL`` means that the workers have succeeded, and that their torchrun agent cannot restart them.
         node.can_restart = report.finish is not Finish.FINAL
@@ -299,7 +302,7 @@ class Run:
             self._ran_s = now - self._running_since
             self._running_since = None
 
-    def finish(self, end: RunEnd, reason: str) -> None:
+    def _end_run(self, end: RunEnd, reason: str) -> None:
         """End the run for all nodes. Does nothing if it has already ended."""
         if self.end is RunEnd.OPEN:
             self.end = end
@@ -325,7 +328,7 @@ class Run:
         if settling and self.has_missing_nodes(live, ended):
             return
         if all(node.name in self.finished for node in self.round.nodes):
-            self.finish(RunEnd.SUCCEEDED, "the workers of all nodes have finished")
+            self._end_run(RunEnd.SUCCEEDED, "the workers of all nodes have finished")
         for node in self.round.nodes:
             if node.name not in survivors and node.name not in self.finished:
                 # A lost node explains the workers' failure, which then does not count toward the restart
@@ -339,7 +342,9 @@ class Run:
             and not any(live[name].suspect for name in survivors)
         ):
             assert self.limits is not None
-            self.finish(RunEnd.FAILED, f"restart limit ({self.limits.max_restarts}) reached: {self.failure}")
+            self._end_run(
+                RunEnd.FAILED, f"restart limit ({self.limits.max_restarts}) reached: {self.failure}"
+            )
         if self.cancel_reason and not settling:
             self._check_restart_is_possible(len(live))
         joining = [name for name in self._spares() if not live[name].suspect]
@@ -368,7 +373,7 @@ class Run:
         """Fail the run if too few nodes remain that can restart their workers."""
         finished = sum(not node.can_restart for node in self.nodes.values())
         if finished and self.limits and live_count - finished < self.limits.min_nodes:
-            self.finish(
+            self._end_run(
                 RunEnd.FAILED, f"{self.cancel_reason}; torchrun cannot restart nodes that have finished"
             )
 
@@ -425,8 +430,10 @@ class Run:
         self._begin_round(formed)
         for name in names:
             self.nodes[name].offer = None
-        # From this, a node that was left out learns that it is a spare, and stops writing the job's report.
-        self.waiting = NOT_WAITING._replace(have=len(requesting) - len(names))
+        # A node that still waits, and sees ``GOES_ON`` with ``have`` above 0, knows that it is a spare. It
+        # then stops writing the job's report.
+        spare_count = len(requesting) - len(names)
+        self.waiting = RoundWaiting(RoundReason.GOES_ON, have=spare_count, need=0, missing=())
         return formed
 
     def _choose_nodes(
@@ -437,7 +444,12 @@ class Run:
         *,
         wait_expired: bool,
     ) -> policy.NextAttempt | RoundWaiting:
-        """Return the next attempt with its nodes in rank order, or why it has to wait."""
+        """Return the next attempt with its nodes in rank order, or why it has to wait.
+
+        There are two waits. The first is for the last round's survivors to send their offers. The policy may
+        then exclude a node, which sees itself in the status's ``excluded`` and hands over its ranks. The
+        second wait is for that handover.
+        """
         candidates = [
             Candidate(name, live[name].suspect, offer.node_rank, self._rank_of(name, self.nodes[name]))
             for name, offer in requesting.items()
@@ -450,12 +462,12 @@ class Run:
         self._excluded = chosen.placement.history.excluded
         # A node that leaves may hold the only copy of its ranks' newest snapshot.
         leaving = [name for name, _ in self._excluded if self._rank_of(name, self.nodes[name]) is not None]
-        awaited = [name for name in leaving if not self.nodes[name].has_handed_over]
+        handing_over = [name for name in leaving if not self.nodes[name].has_handed_over]
         names = set(chosen.placement.nodes)
         wanted = [candidate for candidate in ready if candidate.name in names]
         # The *last call* is the wait for additional nodes, which is pointless once the nodes are chosen.
         without_last_call = limits._replace(last_call_s=0.0)
-        if waiting := reason_to_wait(wanted, awaited, without_last_call, wait_expired=wait_expired):
+        if waiting := reason_to_wait(wanted, handing_over, without_last_call, wait_expired=wait_expired):
             return waiting
         return chosen._replace(placement=chosen.placement._replace(nodes=assign_ranks(wanted)))
 
