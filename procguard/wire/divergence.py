@@ -4,9 +4,11 @@ Each replica appends its checksum to the ``data`` field of its quorum request. T
 replica then run the same comparison, so they agree on which replicas must heal. Replicas that are behind or
 send no checksum are not compared. An earlier release ignores a line that it does not know.
 
-A replica reports a plain and a weighted checksum (see ``state_checksum``). Earlier releases know only the
-plain one, and all members must reach the same conclusion, so the weighted ones count only in a quorum whose
-members all send ``WEIGHTED_MARKER``.
+A replica reports a plain checksum, and a weighted one that also tells float64 ``x`` from ``-x``, for example.
+Earlier releases know only the plain one, and all members must reach the same conclusion, so the weighted ones
+count only in a quorum whose members all send ``WEIGHTED_MARKER``. With two ranks, ``data`` looks like this::
+
+    ...<WEIGHTED_MARKER><weighted sum>...<CHECKSUM_MARKER>heal <plain sum of rank 0> <plain sum of rank 1>
 
 There are two kinds of check:
 
@@ -19,7 +21,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -52,7 +54,10 @@ DIVERGED = StateChecksum(False, ())
 
 
 def append_checksum(text: bytes, reported: StateChecksum | None) -> bytes:
-    """Append a checksum line to ``text``, the rest of a quorum request's ``data`` field."""
+    """Append a checksum line to ``text``, the rest of a quorum request's ``data`` field.
+
+    The weighted checksum is inserted after the ``WEIGHTED_MARKER`` in ``text``, and omitted if there is none.
+    """
     if reported is None:
         return text
     if reported == DIVERGED:
@@ -130,17 +135,23 @@ def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
         compared = {
             name: state._replace(sums=(*state.sums, state.weighted or 0)) for name, state in compared.items()
         }
-    counted = Counter([state.sums for state in compared.values()])
-    if len(counted) < 2:
+    if len({state.sums for state in compared.values()}) < 2:
         return None
-    verifies = any(state.healed_at is not None for state in compared.values())
-    # Trust the state that has gone longest without a heal, and among equals the most common one.
-    trusted = min(compared.values(), key=lambda state: (state.healed_at or 0, -counted[state.sums]))
-    matching = tuple([name for name, state in compared.items() if state.sums == trusted.sums])
-    majority = matching if verifies or 2 * len(matching) > len(compared) else ()
-    odd = tuple([name for name in compared if name not in majority])
-    healing = tuple([name for name in odd if majority and compared[name].heals])
-    return Divergence(step, odd, majority, healing)
+    trusted = _trusted_replicas(compared)
+    untrusted = tuple([name for name in compared if name not in trusted])
+    healing = tuple([name for name in untrusted if trusted and compared[name].heals])
+    return Divergence(step, odd=untrusted, majority=trusted, healing=healing)
+
+
+def _trusted_replicas(compared: Mapping[str, StateChecksum]) -> tuple[str, ...]:
+    """Return the replicas whose state counts as correct, or none if that cannot be decided."""
+    counted = Counter([state.sums for state in compared.values()])
+    # Prefer the state that has gone longest without a heal, and among equals the most common one.
+    best = min(compared.values(), key=lambda state: (state.healed_at or 0, -counted[state.sums]))
+    matching = tuple([name for name, state in compared.items() if state.sums == best.sums])
+    if any(state.healed_at is not None for state in compared.values()):
+        return matching  # a verification trusts them even as a minority
+    return matching if 2 * len(matching) > len(compared) else ()
 
 
 def is_verification(participants: Sequence[Participant]) -> bool:
@@ -149,7 +160,10 @@ def is_verification(participants: Sequence[Participant]) -> bool:
 
 
 def outvoted_among(participants: Sequence[Participant], divergence: Divergence | None) -> tuple[str, ...]:
-    """Return the replicas that differ from a strict majority in ``divergence``, or else did so earlier."""
+    """Return the replicas that differ from a strict majority in ``divergence``, or else did so earlier.
+
+    A healing replica avoids them as its source, so that their state does not spread.
+    """
     if divergence is not None and len(divergence.majority) > len(divergence.odd):
         return divergence.odd
     return tuple(

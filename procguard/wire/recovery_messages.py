@@ -14,7 +14,11 @@ from procguard.wire.messages import Name, Seconds, Text, UInt63, optional_fields
 
 @optional_fields()
 class RestartLimits(NamedTuple):
-    """The limits on a job's restarts. A limit of None does not apply."""
+    """The limits on a job's restarts. A limit of None does not apply.
+
+    Suppose that a job crashes at step 70, and resumes from step 60. If it crashes again at step 65, that
+    restart was *stalled*. If it crashes before it completes a step, the restart was also *stepless*.
+    """
 
     total: UInt63 | None = None
     """An explicit ``--max-restarts``, which the rendezvous enforces."""
@@ -23,6 +27,7 @@ class RestartLimits(NamedTuple):
     stalled: UInt63 | None = None
     """``--stalled-restarts``: restarts in a row that reach no new step."""
     is_stalled_explicit: bool = False
+    """Whether the user has set ``stalled``. It then applies exactly, without extra time for an outage."""
 
 
 @optional_fields()
@@ -38,10 +43,11 @@ class AttemptReport(NamedTuple):
     """How long the job's earlier launches have trained."""
     last_step: UInt63 | None = None
     has_timers: bool = False
-    """Whether a worker has set a torchelastic watchdog timer."""
+    """Whether a worker has set a torchelastic watchdog timer, which can show progress without steps."""
     has_renewed_timer: bool = False
+    """Whether a worker has renewed such a timer, which counts like reaching a new step."""
     has_resumed: bool = False
-    """Whether the workers have begun to load a snapshot."""
+    """Whether the workers have begun to load a snapshot, which then led to no step."""
     ran_out_of_memory: bool = False
     """Whether the OOM killer has ended the attempt, in a job that takes snapshots."""
     has_nan: bool = False
@@ -73,7 +79,12 @@ class OpenIncident(NamedTuple):
 
 @optional_fields()
 class JobHistory(NamedTuple):
-    """What the policy remembers besides the ``NodeHistory``."""
+    """What the policy remembers besides the ``NodeHistory``.
+
+    The last three fields are countdowns, and 0 means that they do not apply. For example, an OOM kill sets
+    ``buffers_blamed_s`` to 24 hours, and the job runs without its shared memory for snapshots. If memory runs
+    out even so, the buffers are cleared of blame: they return, and ``buffers_cleared_s`` starts instead.
+    """
 
     trained_s: Seconds = 0.0
     earlier_launches_s: Seconds = 0.0

@@ -1,7 +1,8 @@
 """The messages with which replicas request quorums, and the lighthouse grants or ends them.
 
 A *quorum* is the set of replicas that take a step together. A replica sends a ``QuorumRequest``, and receives
-``QuorumWaiting`` until ``QuorumFormed`` arrives. The package's docstring defines the other terms.
+``QuorumWaiting`` until ``QuorumFormed`` arrives. An *observer* is a starting replica that only fetches the
+training state, without taking a step. The package's docstring defines the other terms.
 """
 
 from __future__ import annotations
