@@ -1,39 +1,24 @@
 """The steps by which the *guard* (the process supervisor) recovers from worker failures.
 
-A recovery has up to five steps: checkpoint, stop the workers, restart them, wait until they are ready, and
-call the ``after_restart`` hook. Its progress is saved as a ``Recovery``, which a restarted guard continues.
+Worker B crashes while A is running, with ``stop_all_on_failure``. ``FailureHandler`` calls ``begin``, which
+saves a ``Recovery`` with ``failed=(B,)`` and ``stop=(A, B)``. ``run`` then takes these steps, and saves its
+progress so that a restarted guard can continue:
 
-Failed steps are retried, up to ``max_recovery_attempts`` attempts in total, each limited by
-``recovery_timeout``. If the last attempt fails, a worker that could not be stopped or started is not
-restarted, but a worker that is merely not ready keeps running. With ``stop_all_on_failure``, the whole job
-stays stopped in both cases.
+1. ``_checkpoint`` calls the user's hook, if any, so that A can save its state.
+2. ``_stop`` stops A, and decides on ``start=(A, B)``. A worker that will not restart goes into ``left_out``
+   instead, with the reason. B's *tasks* (units of work) may move to other workers.
+3. ``_restart`` starts each worker once those in its ``depends_on`` are ready. B's backoff does not block this
+   step: the process manager starts B on its own timer, at B's ``start_due``.
+4. ``_await_ready`` waits until the workers are ready, if an adapter reports that.
+5. ``_resume`` calls the ``after_restart`` hook, if any.
 
-Before a worker restarts, it waits a limited time for the workers in its ``depends_on`` to be ready.
-Recoveries and an operator's start and restart commands run one at a time. If such a command or a new failure
-arrives while a worker is waiting for a dependency, the current recovery *defers* that worker and finishes
-without it. A follow-up recovery later runs the worker's remaining steps. Workers are never deferred in a
-recovery that stops all workers (``stop_all_on_failure``).
+A failed step is retried, up to ``max_recovery_attempts`` attempts in total, each limited by
+``recovery_timeout``. After the last one, the whole job stays stopped. Without ``stop_all_on_failure``, only a
+worker that could not be stopped or started does, and one that is merely not ready keeps running.
 
-A worker with ``restart: always`` is also restarted by a recovery after a clean exit. Such a recovery never
-stops the other workers.
-
-A failed worker's *tasks* (units of work) can be reassigned, but only if the reassignment can be saved.
-Otherwise a guard crash could leave a task on two workers. The rest of a recovery works even on a full disk.
-
-The methods change the guard's state by passing a function, usually named ``change``, from the old
-``Document`` to the new one. ``update_anyway`` applies it even if the result cannot be written, and
-``update_if_saved`` does not. A worker that is *left out* is not restarted.
-
-A worker's *record* is its entry in the ``Document``, and its *view* combines that with its process state.
-``left_out`` holds the reason why the worker is not restarted. ``failed_permanently`` means any reason except
-that it has finished, and ``exhausted`` narrows that to its restart limit.
-
-A restart's backoff delay does not block the recovery. The process manager accepts the start together with
-its delay, and runs it on its own timer. Until then, the record's ``start_due`` holds the time.
-
-In a ``Recovery``, ``failed`` lists the workers that caused it, ``stop`` those that must exit first, and
-``start`` those to restart, which is decided when the stop step completes. ``at`` indexes the current step.
-``finished`` marks a recovery from clean exits, and not one that is complete.
+The guard's state is an immutable ``Document``, with a *record* per worker. A *view* adds the worker's process
+state. ``update_anyway(change)`` applies a change even on a full disk. Task moves use ``update_if_saved``,
+because a guard crash could otherwise leave a task on two workers.
 """
 
 from __future__ import annotations
@@ -103,46 +88,46 @@ class Chain:
         """Plan and record the next recovery. Returns False if there is nothing to recover.
 
         In order of priority: failed workers, ``restart: always`` workers that exited cleanly, deferred
-        workers.
+        workers (see ``_restart``).
         """
-        failed = self._failures.take()
-        finished = not failed
-        if finished:
-            failed = self._failures.take(finished=True)
-        self._stop_reasons = failed
-        if not failed:
+        exited = self._failures.take()
+        after_clean_exit = not exited
+        if after_clean_exit:
+            exited = self._failures.take(finished=True)
+        self._stop_reasons = exited
+        if not exited:
             return self._begin_follow_up()
-        _log.warning("Starting recovery of %s", ", ".join(failed))
+        _log.warning("Starting recovery of %s", ", ".join(exited))
         reassign = self._settings.task_reassignment
         rules = (
             RecoveryPolicy(stop_all=False)
-            if finished
+            if after_clean_exit
             else RecoveryPolicy(self._settings.stop_all_on_failure, reassign)
         )
-        with_checkpoint = self._hooks.saves and not finished
+        with_checkpoint = self._hooks.saves and not after_clean_exit
         states = self._workers.states()
-        context = self._workers.describe(failed)
+        context = self._workers.describe(exited)
 
         def change(document: Document) -> Document:
             views = self._workers.views(document, states)
             recovery = plan.new_recovery(
                 document.chains_count + 1,
-                failed,
+                exited,
                 views,
                 task_table(document),
                 rules,
                 started_at=self._clock.unix_now(),
                 with_checkpoint=with_checkpoint,
                 # After a clean exit, skip the readiness wait, which would delay recoveries from crashes.
-                wait_until_ready=self._hooks.reports_readiness and not finished,
+                wait_until_ready=self._hooks.reports_readiness and not after_clean_exit,
                 context=context,
-                finished=finished,
+                finished=after_clean_exit,
             )
             return _with_new_recovery(document, recovery, views)
 
         # If there is nothing to checkpoint or stop, do not write the new recovery to disk yet. If the guard
         # crashes before the next write, the restarted guard simply detects the same failures again.
-        concerned = states if rules.stop_all or rules.reassign else failed
+        concerned = states if rules.stop_all or rules.reassign else exited
         idle = not with_checkpoint and not any(
             states[worker_id] in plan.ALIVE_STATES for worker_id in concerned
         )
@@ -191,7 +176,8 @@ class Chain:
             elif self._clock.now() > self._deadline:
                 self._next_attempt(self._timeout_message("took longer than"), from_stop_step=False)
 
-    # --- steps: each returns an error message, or marks itself complete and returns ""
+    # --- steps: each returns an error message or "". It marks itself complete, unless it has failed or was
+    # interrupted by a shutdown or a new failure, which ``run`` then handles.
 
     def _checkpoint(self, recovery: Recovery) -> str:
         self._hooks.before_stop(recovery.stop, self._deadline)
@@ -215,18 +201,17 @@ class Chain:
         return ""
 
     def _restart(self, recovery: Recovery) -> str:
-        records = self._state.document.workers
-        # Skip workers that have finished or were removed from the configuration in the meantime.
-        known = {
-            worker_id
-            for worker_id in self._workers.states()
-            if worker_id in records and not records[worker_id].left_out
-        }
-        due = {
-            worker_id: records[worker_id].start_due or 0.0
-            for worker_id in recovery.start
-            if worker_id in known
-        }
+        """Start the workers, each after its dependencies.
+
+        Recoveries and operator commands run one at a time, so a slow dependency would block them all. If one
+        is waiting, this step *defers* the workers that have not started, and the recovery finishes without
+        them. A follow-up recovery runs their remaining steps. A recovery that stops all workers never defers.
+        """
+
+        def should_defer() -> bool:
+            return not recovery.stop_all and (self._has_waiting_threads() or self._failures.has_more())
+
+        due = self._due_starts(recovery)
         self._deferred = {
             worker_id: earlier for worker_id, earlier in self._deferred.items() if worker_id not in due
         }
@@ -234,29 +219,39 @@ class Chain:
             due,
             deadline=self._deadline,
             interrupted=lambda: self._must_stop_again(recovery),
-            should_yield=lambda: (
-                not recovery.stop_all and (self._has_waiting_threads() or self._failures.has_more())
-            ),
+            should_yield=should_defer,
         )
-        deferred = {worker_id: recovery for worker_id in due if worker_id in self._desired.start_queue}
-        self._deferred |= deferred
-        skipped = {
-            worker_id
-            for worker_id, view in self._workers.views().items()
-            if worker_id in due and view.failed_permanently
-        }
-        if not_started := skipped | deferred.keys():
-            self._set_recovery(
-                replace(
-                    recovery,
-                    start=tuple(worker_id for worker_id in recovery.start if worker_id not in not_started),
-                )
-            )
+        self._drop_unstarted(recovery, due)
         if errors and (recovery.stop_all or not self._is_last_attempt(recovery)):
             return "; ".join(f"{worker_id} {error}" for worker_id, error in sorted(errors.items()))
         if not self._clock.closing.is_set() and not self._must_stop_again(recovery):
             self._complete_restart_step(errors)
         return ""
+
+    def _due_starts(self, recovery: Recovery) -> dict[str, float]:
+        """Return when to start each worker, except those that have since finished or been removed."""
+        records = self._state.document.workers
+        configured = self._workers.states()
+        return {
+            worker_id: records[worker_id].start_due or 0.0
+            for worker_id in recovery.start
+            if worker_id in configured and worker_id in records and not records[worker_id].left_out
+        }
+
+    def _drop_unstarted(self, recovery: Recovery, due: Collection[str]) -> None:
+        """Remove the deferred and the skipped workers from the recovery, so that it does not await them."""
+        # ``start_queue`` holds the workers that still wait for a dependency.
+        deferred = {worker_id: recovery for worker_id in due if worker_id in self._desired.start_queue}
+        self._deferred |= deferred
+        # If that dependency fails permanently, the queue skips the worker and marks it as failed too.
+        skipped = {
+            worker_id
+            for worker_id, view in self._workers.views().items()
+            if worker_id in due and view.failed_permanently
+        }
+        if unstarted := skipped | deferred.keys():
+            started = tuple(worker_id for worker_id in recovery.start if worker_id not in unstarted)
+            self._set_recovery(replace(recovery, start=started))
 
     def _await_ready(self, recovery: Recovery) -> str:
         may_restart_finished = True
@@ -397,7 +392,8 @@ class Chain:
     def _merge_new_failures(self) -> tuple[str, ...]:
         """Add newly reported failures to the recovery. Return the workers to stop, or () if none are new."""
         recovery = self._current_recovery()
-        failed = {} if recovery.finished else self._failures.take()
+        after_clean_exit = recovery.finished  # such a recovery leaves crashes to the next one
+        failed = {} if after_clean_exit else self._failures.take()
         if not failed:
             return ()
         self._stop_reasons = {**self._stop_reasons, **failed}

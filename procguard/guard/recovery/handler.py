@@ -1,24 +1,23 @@
 """The entry point for failure recovery and operator commands in the *guard* (the process supervisor).
 
-A *recovery* stops and restarts workers after a failure. Recoveries, starts and restarts are serialized by the
-*recovery lock*. A stop command takes effect immediately, even during a recovery.
+A *recovery* stops and restarts workers after a failure. There is no dedicated thread for it: whichever thread
+holds the *recovery lock* recovers all queued failures. For example:
 
-While a recovery is still stopping workers, it also handles any new failures. Once it has begun to restart
-workers, a new failure is normally queued for the next recovery. But if ``stop_all_on_failure`` is set, the
-current recovery starts over and stops all workers.
+1. Worker A crashes. Thread 1 calls ``handle_failure``, which queues a ``FailureReport``, takes the lock, and
+   has ``Chain`` run the recovery's steps.
+2. B crashes. Thread 2 queues its report, and waits for the lock.
+3. If thread 1 is still stopping workers, it includes B. Otherwise, it runs a second recovery, or starts over
+   with ``stop_all_on_failure``. It *answers* both reports by setting their ``outcome``.
+4. Thread 2 gets the lock, finds its report answered, and returns.
 
-If a guard is killed, its workers can keep running. The next guard *adopts* them and calls ``resume``.
+With ``stop_all_on_failure``, recovery *gives up* when it runs out of restarts or attempts. All workers then
+stay stopped until an operator starts them or the guard restarts.
+
+An operator's start or restart also takes the lock, whereas a stop takes effect immediately. ``DesiredState``
+records which workers should run, and its ``start_queue`` holds those that wait for their ``depends_on``.
 
 Start all workers through this module, because it assigns their tasks (units of work). Do not call blocking
 methods from a ``ProcessManager`` callback.
-
-``Chain`` runs the steps of a recovery, ``DesiredState`` records which workers should run, and its
-``start_queue`` holds the workers that wait for their ``depends_on``. There is no dedicated recovery thread:
-whichever thread holds the lock recovers all queued failures.
-
-A ``FailureReport`` is queued with ``put``. A recovery dequeues it with ``take``, and ``answer`` then sets its
-``outcome`` for the thread that reported it. Recovery *gives up* if, with ``stop_all_on_failure``, it runs out
-of restarts or attempts. All workers then stay stopped until an operator starts them or the guard restarts.
 """
 
 from __future__ import annotations
@@ -41,6 +40,7 @@ from procguard.guard.recovery.chain import EXIT_GAVE_UP, Chain
 from procguard.guard.recovery.desired_state import Completion, DesiredState
 from procguard.guard.recovery.failures import FailureQueue, FailureReport, OutcomeKind, RecoveryOutcome
 from procguard.guard.recovery.hooks import Checkpoints, Hooks, in_hook
+from procguard.guard.recovery.plan import WorkerView
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import PermanentFailure
 from procguard.guard.recovery.workers import (
@@ -284,7 +284,7 @@ class FailureHandler:
         if report.outcome is None and in_hook():
             return RecoveryOutcome(OutcomeKind.JOINED, tuple(report.pids))
         if report.outcome is None:
-            with self._hold_recovery_lock():
+            with self._lock_then_await_starts():
                 # The previous holder of the lock may have handled this report too.
                 if report.outcome is None:
                     self._recover()
@@ -303,8 +303,8 @@ class FailureHandler:
     ) -> RecoveryOutcome:
         """Finish a previous guard's interrupted recovery, and start the workers that should be running.
 
-        Call this after adopting running workers. Workers that crashed while no guard was running are
-        recovered.
+        Workers can outlive a guard that is killed. Call this once the process manager has taken them over.
+        Workers that crashed while no guard was running are recovered.
 
         Args:
             also: Additional workers to start, unless they are recorded as stopped, failed, or finished. A
@@ -314,13 +314,7 @@ class FailureHandler:
         configured = set(also)
         recovers = self.settings.enable_auto_recovery
         errors: dict[str, str] = {}
-
-        def start_failed(worker_id: str, error: str) -> None:
-            errors[worker_id] = error
-            if recovers:
-                self._failures.put(FailureReport({worker_id: None}))
-
-        with self._hold_recovery_lock():
+        with self._lock_then_await_starts():
             first(self._desired)
             self._desired.finish_interrupted_shutdown()
             if self.gave_up is not None:
@@ -329,20 +323,17 @@ class FailureHandler:
                     self.gave_up.reason,
                 )
                 self._desired.reset_failures(self._state.document.workers.keys())
-            outcome = self._recover()
+            outcome = self._recover()  # continues the interrupted recovery, if any
             if outcome.kind is not OutcomeKind.GAVE_UP:
-                # Stop the unwanted workers, and then recover the crashed ones, which counts as a restart. The
-                # remaining ones get a normal start below.
-                self._desired.reconcile()
-                dead = self._desired.crashed_between_guards(self._desired.missing(configured))
-                if dead and recovers:
-                    outcome = self._recover(dead)
+                self._desired.reconcile()  # stops the workers that should not be running
+                # Unlike the normal start below, the recovery of a crashed worker counts as a restart.
+                crashed = self._desired.crashed_between_guards(self._desired.missing(configured))
+                if crashed and recovers:
+                    outcome = self._recover(crashed)
             if outcome.kind is not OutcomeKind.GAVE_UP:
-                missing = self._desired.missing(configured)
-                self._desired.mark_wanted(missing)
-                self._desired.start(missing, start_failed)
+                errors = self._start_missing(configured, recovers=recovers)
                 if errors and recovers:
-                    outcome = self._recover()
+                    outcome = self._recover()  # retries the failed starts
         if errors and not recovers:
             left_out = tuple(sorted(errors.items()))
             outcome = RecoveryOutcome(OutcomeKind.DISABLED, tuple(errors), left_out=left_out)
@@ -354,6 +345,20 @@ class FailureHandler:
             with suppress(StateError):  # save() logs the error
                 self._state.save()
         return outcome
+
+    def _start_missing(self, configured: set[str], *, recovers: bool) -> dict[str, str]:
+        """Start the workers that should be running. Queued starts add to the returned errors later."""
+        errors: dict[str, str] = {}
+
+        def start_failed(worker_id: str, error: str) -> None:
+            errors[worker_id] = error
+            if recovers:
+                self._failures.put(FailureReport({worker_id: None}))
+
+        missing = self._desired.missing(configured)
+        self._desired.mark_wanted(missing)
+        self._desired.start(missing, start_failed)
+        return errors
 
     # --- operator commands
 
@@ -410,19 +415,18 @@ class FailureHandler:
                 prepare(desired)
                 start(desired, ())
         views = self._workers.views()
-        failed = {
-            *errors,
-            *(worker_id for worker_id in requested if self.gave_up or worker_id in self._desired.start_queue),
-        }
-        failed.update(
-            worker_id
-            for worker_id in requested
-            if worker_id not in views or views[worker_id].failed_permanently
-        )
         return {
-            worker_id: worker_id not in failed and self._desired.is_wanted(worker_id)
+            worker_id: worker_id not in errors and self._has_started(worker_id, views)
             for worker_id in requested
         }
+
+    def _has_started(self, worker_id: str, views: Mapping[str, WorkerView]) -> bool:
+        """Return whether a start that reported no error has taken effect, and has not been undone since."""
+        if self.gave_up or worker_id in self._desired.start_queue:
+            return False
+        if worker_id not in views or views[worker_id].failed_permanently:
+            return False
+        return self._desired.is_wanted(worker_id)  # an operator may have stopped it meanwhile
 
     def replace_workers(
         self,
@@ -432,9 +436,10 @@ class FailureHandler:
     ) -> None:
         """Stop workers and then start their replacements, for a restart or a configuration reload.
 
-        The recovery lock is released while the old workers exit. If a recovery takes the lock in the
-        meantime, the ``start`` callback may run on that recovery's thread. Waiting for the lock instead could
-        deadlock, because the recovery may itself be waiting for the replacements.
+        1. This thread stops worker A. That can be slow, so it does not hold the recovery lock.
+        2. B crashes. Another thread takes the lock, restarts B, and waits for it to be ready, which needs A.
+        3. A has exited. Waiting for the lock to start it would deadlock, so ``call_soon`` hands the start to
+           the lock's holder: the recovery's thread at its next poll, or else this one.
 
         Args:
             prepare: Returns the workers to stop. Called with the recovery lock held.
@@ -449,12 +454,11 @@ class FailureHandler:
         started: Future[object] = Future()
         with self.between_recoveries() as desired:
             worker_ids = prepare(desired)
-            # Failure reports about these workers are ignored until ``finish``, because their exits are
-            # intended.
+            # Failure reports about these workers are ignored for now, because their exits are intended.
             self._failures.replacing += Counter(worker_ids)
         unkillable = self._workers.stop_in_order(worker_ids, reason)
 
-        def finish() -> None:
+        def start_replacements() -> None:
             self._failures.replacing -= Counter(worker_ids)
             try:
                 self._raise_if_closing()
@@ -462,8 +466,8 @@ class FailureHandler:
             except Exception as error:  # noqa: BLE001 - raised below, on the caller's thread
                 started.set_exception(error)
 
-        queue.call_soon(finish)
-        with self._hold_recovery_lock():
+        queue.call_soon(start_replacements)
+        with self._lock_then_await_starts():
             queue.run_scheduled_calls()
             # Wait for these starts at the end of the block, even if another thread has queued them.
             queue.mark_added(worker_ids)
@@ -472,7 +476,7 @@ class FailureHandler:
     @contextmanager
     def between_recoveries(self) -> Iterator[DesiredState]:
         """Hold the recovery lock to change the desired state. Raises ``GuardError`` during shutdown."""
-        with self._hold_recovery_lock():
+        with self._lock_then_await_starts():
             self._raise_if_closing()  # a new worker would outlive the shutdown
             self._recover()
             yield self._desired
@@ -512,7 +516,7 @@ class FailureHandler:
 
     def bring_back(self, *worker_ids: str) -> None:
         """Bring reconnected remote workers back to their desired state. Waits for any recovery to end."""
-        with self._hold_recovery_lock():
+        with self._lock_then_await_starts():
             with self._lock:
                 reconnected = {*worker_ids, *self._reconnected}
                 self._reconnected = set()
@@ -538,7 +542,7 @@ class FailureHandler:
             threads = tuple(self._background_threads)
         for thread in threads:
             thread.join()
-        with self._hold_recovery_lock():
+        with self._lock_then_await_starts():
             self._desired.close()
 
     def stop_local_workers(self) -> None:
@@ -622,7 +626,7 @@ class FailureHandler:
                 thread.start()
 
     @contextmanager
-    def _hold_recovery_lock(self) -> Iterator[None]:
+    def _lock_then_await_starts(self) -> Iterator[None]:
         """Hold the recovery lock during the block, and then wait for the starts that the block has queued."""
         if in_hook():
             raise UsageError(

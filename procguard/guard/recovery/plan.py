@@ -102,7 +102,7 @@ class WorkerView(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """A recovery's plan and progress."""
+    """A recovery's plan and progress. The field names are keys of the state file."""
 
     number: int
     failed: tuple[str, ...]
@@ -211,11 +211,7 @@ def with_failures(
     if recovery.stop_all:
         stop |= healthy
     elif recovery.reassign:
-        takers = {
-            worker_id
-            for worker_id in healthy
-            if views[worker_id].takes_tasks and views[worker_id].can_move_tasks
-        }
+        takers = _takers(healthy, views)
         givers = [
             worker_id for worker_id in all_failed if worker_id not in views or views[worker_id].can_move_tasks
         ]
@@ -245,68 +241,50 @@ def decide_restarts(
     Workers in ``unkillable`` are not restarted.
 
     Healthy workers restart without a backoff, and each failed worker follows its restart policy. With task
-    reassignment, the failed workers (the *givers*) pass their tasks to healthy ones (the *takers*), and a
-    worker that has given tasks away stays down. Without a healthy taker, only the failed workers that cannot
-    restart give their tasks away, to those that can or else to the queue.
+    reassignment, the failed workers pass their tasks to healthy ones (the *takers*), and a
+    worker that has given tasks away stays down.
 
     A recovery that stops all workers is hopeless if one has reached its restart limit, unless a healthy
     worker can take its tasks.
     """
-    failed = [
-        worker_id
+    # On a retry, a failure that is already ``counted`` must not cost its worker a second restart. Such a
+    # worker is treated like a healthy one, and keeps the start time that it was given.
+    failed = {
+        worker_id: decide_restart(views[worker_id].restarts, views[worker_id].policy, now, jitter())
         for worker_id in recovery.failed
         if worker_id in views and worker_id not in recovery.counted and worker_id not in unkillable
-    ]
-    decisions = {
-        worker_id: decide_restart(views[worker_id].restarts, views[worker_id].policy, now, jitter())
-        for worker_id in failed
     }
-    restartable = {
-        worker_id
-        for worker_id in failed
-        if decisions[worker_id].delay_s is not None
-        and views[worker_id].may_restart
-        and _is_wanted(views[worker_id])
-    }
+    restartable = {worker_id for worker_id in failed if _can_restart(views[worker_id], failed[worker_id])}
     others = set(recovery.stop) - set(failed) - set(unkillable)
     healthy = {worker_id for worker_id in others if worker_id in views and views[worker_id].should_run}
-    takers = {
-        worker_id for worker_id in healthy if views[worker_id].takes_tasks and views[worker_id].can_move_tasks
-    }
-    moves: tuple[Move, ...] = ()
-    if recovery.reassign:
-        givers = {worker_id for worker_id in failed if views[worker_id].can_move_tasks}
-        restartable_takers = {worker_id for worker_id in restartable & givers if views[worker_id].takes_tasks}
-        if takers:
-            moves = plan_moves(table, givers, takers)
-        else:
-            moves = plan_moves(table, givers - restartable, restartable_takers)
-    givers = {move.source for move in moves}
+
+    takers = _takers(healthy, views)
+    moves = _task_moves(table, views, failed, restartable, takers) if recovery.reassign else ()
+    restarting = restartable - {move.source for move in moves}
+
+    start_times = {worker_id: max(now, views[worker_id].start_due or now) for worker_id in healthy}
     left_out = {
         worker_id: "it could not be killed" for worker_id in unkillable if worker_id in recovery.failed
     }
-    left_out |= {
-        worker_id: _left_out_reason(
-            views[worker_id], decisions[worker_id], [move for move in moves if move.source == worker_id]
-        )
-        for worker_id in failed
-        if (worker_id not in restartable or worker_id in givers) and _is_wanted(views[worker_id])
-    }
-    limited = {
-        worker_id
-        for worker_id, decision in decisions.items()
-        if decision.delay_s is None and views[worker_id].may_restart
-    }
-    exhausted = frozenset(limited & left_out.keys())
-    start_times = {worker_id: max(now, views[worker_id].start_due or now) for worker_id in healthy}
     restarts = {}
-    for worker_id, decision in decisions.items():
-        if decision.delay_s is None:
+    exhausted = set()
+    for worker_id, decision in failed.items():
+        view = views[worker_id]
+        is_at_limit = decision.delay_s is None
+        if worker_id in restarting or is_at_limit:
             restarts[worker_id] = decision.restarts
-        elif worker_id in restartable - givers:
-            restarts[worker_id] = decision.restarts
+        if worker_id in restarting:
+            assert decision.delay_s is not None
             start_times[worker_id] = now + decision.delay_s
-    stuck = [] if recovery.reassign and takers else sorted(exhausted)
+        elif _is_wanted(view):
+            own_moves = [move for move in moves if move.source == worker_id]
+            left_out[worker_id] = _left_out_reason(view, decision, own_moves)
+            if is_at_limit and view.may_restart:
+                exhausted.add(worker_id)
+
+    why_hopeless = ""
+    if exhausted and recovery.stop_all and not (recovery.reassign and takers):
+        why_hopeless = f"{min(exhausted)} {left_out[min(exhausted)]}"
     return Decision(
         recovery=replace(
             recovery,
@@ -315,14 +293,42 @@ def decide_restarts(
             start=tuple(sorted(start_times)),
             left_out=tuple(sorted({**dict(recovery.left_out), **left_out}.items())),
             counted=recovery.failed,
-            hopeless=f"{stuck[0]} {left_out[stuck[0]]}" if stuck and recovery.stop_all else "",
+            hopeless=why_hopeless,
         ),
         moves=moves,
         start_times=start_times,
         restarts=restarts,
         left_out=left_out,
-        exhausted=exhausted,
+        exhausted=frozenset(exhausted),
     )
+
+
+def _can_restart(view: WorkerView, decision: RestartDecision) -> bool:
+    return decision.delay_s is not None and view.may_restart and _is_wanted(view)
+
+
+def _takers(worker_ids: Iterable[str], views: Mapping[str, WorkerView]) -> set[str]:
+    """Return those of these workers that can receive tasks."""
+    return {
+        worker_id
+        for worker_id in worker_ids
+        if views[worker_id].takes_tasks and views[worker_id].can_move_tasks
+    }
+
+
+def _task_moves(
+    table: TaskTable,
+    views: Mapping[str, WorkerView],
+    failed: Iterable[str],
+    restartable: set[str],
+    healthy_takers: set[str],
+) -> tuple[Move, ...]:
+    """Plan where the tasks of the ``failed`` workers go."""
+    givers = {worker_id for worker_id in failed if views[worker_id].can_move_tasks}
+    if healthy_takers:
+        return plan_moves(table, givers, healthy_takers)
+    # Only the workers that cannot restart give their tasks away, to those that can or else to the queue.
+    return plan_moves(table, givers - restartable, _takers(restartable, views))
 
 
 def next_step(recovery: Recovery) -> Recovery:

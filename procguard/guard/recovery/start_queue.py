@@ -179,25 +179,27 @@ class StartQueue:
             # would block until the old one exits, with the recovery lock held.
             return views[worker_id].state is not WorkerState.STOPPING
         pending = self._pending[worker_id]
-        seen = self._awaited[worker_id]
+        ever_awaited = self._awaited[worker_id]
         now = self._clock.now()
-        if self._permanently_failed(seen.intersection(pending.dependencies), views):
+        if self._permanently_failed(ever_awaited.intersection(pending.dependencies), views):
             return True
-        if now < pending.deadline and any(worker_id in self._pending for worker_id in pending.predecessors):
+        if now < pending.deadline and any(name in self._pending for name in pending.predecessors):
             return False
-        awaited = []
+        not_ready = []
         for name in pending.dependencies:
             if (view := views.get(name)) is None:
                 continue
             # A recovery will restart such a dependency, so the wait continues.
-            crashed_while_starting = name in seen and view.state is WorkerState.FAILED
+            crashed_while_starting = name in ever_awaited and view.state is WorkerState.FAILED
             if view.state in _STARTING or (crashed_while_starting and view.should_run):
                 expires = max(view.start_due or now, now) + self._workers.start_period(name)
                 pending.dependency_deadlines.setdefault(name, min(pending.deadline, expires))
-                awaited.append(name)
-        seen.update(awaited)
-        if any(now < pending.dependency_deadlines[name] for name in awaited):
+                not_ready.append(name)
+        ever_awaited.update(not_ready)
+        if any(now < pending.dependency_deadlines[name] for name in not_ready):
             return False
-        if awaited:
-            _log.warning("Timed out waiting for %s (depends_on); starting anyway", ", ".join(sorted(awaited)))
+        if not_ready:
+            _log.warning(
+                "Timed out waiting for %s (depends_on); starting anyway", ", ".join(sorted(not_ready))
+            )
         return True

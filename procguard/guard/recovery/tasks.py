@@ -139,7 +139,7 @@ def assign_orphans(
     Each orphan goes to a worker in ``starting``, chosen in the following order of preference:
 
     1. Its original worker.
-    2. The worker that ``configured_owners`` maps its task ID to.
+    2. The worker that ``configured_owners`` maps its task ID to. It must name only workers in ``starting``.
     3. The worker in ``eligible`` with the fewest tasks.
     """
     load = {worker_id: task_counts(table)[worker_id] for worker_id in sorted({*starting} & {*eligible})}
