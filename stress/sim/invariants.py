@@ -216,7 +216,7 @@ class FairQuarantine:
             self._findings.line(f"lighthouse: {name} is quarantined: {quarantine.blame.reason}")
             if name not in self.has_own_fault and not self._gray_state.may_quarantine(name, size_before):
                 self._findings.report("fair-quarantine", f"{name} is healthy, but {quarantine.blame.reason}")
-            if member.health.request is not None and member.health.request.step > step + 1:
+            if member.health.last_request is not None and member.health.last_request.step > step + 1:
                 self._findings.report("fair-quarantine", f"{name} holds the only up-to-date state")
 
 

@@ -327,7 +327,7 @@ MUTANTS = (
     Mutant(
         "a restarted lighthouse does not wait for its nodes",
         "lighthouse.rendezvous.requests:RendezvousRequests.decide",
-        "settling |= self._timers.is_running(Timer.NODES_RECONNECT, job)",
+        "settling = self.silent_nodes.update_reconnect_wait(job, run, live, ended, now)",
         "settling = False",
         _rounds,
     ),
@@ -429,8 +429,8 @@ MUTANTS = (
     ),
     Mutant(
         "a lost quorum answer is not resent",
-        "lighthouse.quorum.requests:QuorumRequests.request",
-        "    self._outbox.send(peer, QuorumFormed(self._ids.epoch, member.answer))\n",
+        "lighthouse.quorum.requests:QuorumRequests._answer_retry",
+        "    self._outbox.send(peer, QuorumFormed(self._ids.epoch, answer))\n",
         "    pass\n",
     ),
     Mutant(
@@ -678,7 +678,7 @@ MUTANTS = (
     ),
     Mutant(
         "an outdated standing quorum is not invalidated",
-        "lighthouse.join_requests:JoinRequests._invalidate",
+        "lighthouse.join_requests:JoinRequests._invalidate_if_standing",
         "if quorum.formation:",
         "if False:",
         _state_lost_in_partition,
@@ -727,14 +727,14 @@ MUTANTS = (
     ),
     Mutant(
         "a silent node is evicted with the only state",
-        "lighthouse.rendezvous.requests:RendezvousRequests._should_keep_waiting",
+        "lighthouse.rendezvous.silent_nodes:SilentNodes._wait_or_mark_restarting",
         "holder.launch.may_lose_state_without(holder)",
         "False",
         _only_replica_is_cut_off,
     ),
     Mutant(
         "a stopped replica that exits with 0 finishes the job",
-        "lighthouse.outcome.record:JobRecord.report",
+        "lighthouse.outcome.record:JobRecord._record_exit",
         " and last.reason not in STOPS",
         "",
         _job_is_drained,
