@@ -107,8 +107,7 @@ class NodeLoop:
             while True:
                 if hosting is not None:
                     self._follow(hosting)
-                # A spare gets the rank of a node that has been silent for too long.
-                if hosting is not None and hosting.state.rank != self._plan.node_rank:
+                if hosting is not None and self._has_lost_rank(hosting):
                     self._stop_groups()  # without a report, because these groups are now another node's
                     return SIGNAL_BASE + signal.SIGTERM if self._is_stopping else None
                 for name in self._running:
@@ -162,6 +161,10 @@ class NodeLoop:
         if state.inherited_outcome is not None and state.inherited_outcome != self._inherited:
             self._inherited = state.inherited_outcome
             self._machine.inherit(self._inherited)
+
+    def _has_lost_rank(self, hosting: HostingThread) -> bool:
+        """Return whether a spare has taken this node's rank, because this node was silent for too long."""
+        return hosting.state.rank != self._plan.node_rank
 
     def _stop_groups(self) -> None:
         deadline = time.monotonic() + self._machine.stop_timeout_s

@@ -150,7 +150,9 @@ class HostedLauncher(Launcher, HostingNode):
 
     def _keeps_rank(self, node_machine: NodeMachine) -> bool:
         self._supervisor._machine, self._supervisor._plan = node_machine, self.job
-        return NodeLoop._follow(self._supervisor, cast("Any", self.hosting))
+        hosting = cast("Any", self.hosting)
+        NodeLoop._follow(self._supervisor, hosting)
+        return not NodeLoop._has_lost_rank(self._supervisor, hosting)
 
     def _stop_replaced_groups(self) -> None:
         clock, agents = self.cluster.clock, self.agents.values()
