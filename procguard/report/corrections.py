@@ -33,15 +33,14 @@ def add_node_event(record: LaunchRecord, event: NodeEvent, *, is_final: bool) ->
 def _excuse_loss(record: LaunchRecord, event: NodeEvent) -> None:
     """Turn the inferred failure of a node into a departure.
 
-    A launcher that has left on request was not lost, although it is missing.
+    Suppose that a launcher starts at 0, and leaves on request at 50, while no lighthouse runs. The next
+    lighthouse misses it, which yields a failure that is dated at the last commit, 49, and recovers at 70.
+    The incident to correct is thus the host's first that began after 0, and had not recovered before 50.
     """
-    own = [index for index, incident in enumerate(record.incidents) if incident.hosts == event.hosts]
-    for index in own:
-        known = record.incidents[index]
-        is_during = known.at >= event.launched_at and (
-            known.back_s is None or event.at <= known.at + known.back_s
-        )
-        if is_during:
+    for index, known in enumerate(record.incidents):
+        is_of_this_launcher = known.hosts == event.hosts and known.at >= event.launched_at
+        had_recovered = known.back_s is not None and known.at + known.back_s < event.at
+        if is_of_this_launcher and not had_recovered:
             if known.kind == "failure" and known.cause_kind in _INFERRED:
                 retract_failure(record, known.hosts)
                 record.incidents[index] = replace(known, kind="departure", cause=event.cause, root_cause="")
@@ -49,13 +48,15 @@ def _excuse_loss(record: LaunchRecord, event: NodeEvent) -> None:
 
 
 def _add_failure(record: LaunchRecord, event: NodeEvent) -> None:
-    """Insert a failure after the incidents that ended its attempt, unless one of them describes it."""
+    """Insert a worker's failure after the incidents that ended its attempt, unless it is already counted."""
     endings = [incident for incident in record.incidents if incident.ends(event.attempt)]
     for ending in endings:
-        if ending.kind == "failure" and (ending.cause_kind not in _INFERRED or ending.hosts == event.hosts):
+        # One crash makes the ranks on all hosts fail, so an attempt counts only one failure of workers.
+        is_loss_of_other_node = ending.cause_kind in _INFERRED and ending.hosts != event.hosts
+        if ending.kind == "failure" and not is_loss_of_other_node:
             return
     if len(record.incidents) >= INCIDENTS_MAX and event.at < record.incidents[0].at:
-        return  # it is counted, but no longer listed
+        return  # it was counted earlier, and has since dropped off the list
     failure = Incident(f"{event.attempt}/node", "failure", event.at, event.step, "", event.hosts, event.cause)
     if endings:
         # Both incidents were followed by the same restart, so they show the same times and loss.
@@ -63,7 +64,7 @@ def _add_failure(record: LaunchRecord, event: NodeEvent) -> None:
         failure = replace(failure, at=first.at, back_s=first.back_s, back_step=first.back_step)
         failure = replace(failure, lost_s=first.lost_s, steps_lost=first.steps_lost)
     if record.pause is not None and failure.back_s is None:
-        record.pause.keys.add(failure.key)
+        record.pause.keys.add(failure.key)  # it shares the cost of the pause in progress
     position = record.incidents.index(endings[-1]) + 1 if endings else len(record.incidents)
     record.incidents.insert(position, failure)
     del record.incidents[:-INCIDENTS_MAX]
@@ -73,7 +74,8 @@ def _add_failure(record: LaunchRecord, event: NodeEvent) -> None:
 def add_lost_server(record: LaunchRecord, server: tuple[str, str] | None, step: int) -> None:
     """Count the loss of the lighthouse's node after the last step, which no further quorum reveals.
 
-    ``server`` runs the lighthouse now. Call this once, for a job with replicas that has finished.
+    ``server`` runs the lighthouse now. If the record has another, and no replica has finished or left, then
+    that node was lost. Call this once, for a job with replicas that has finished.
     """
     # If a replica has finished or left, its node may have handed the lighthouse over.
     if not (server and record.server) or server == record.server or len(record.members) < record.replicas:
@@ -83,6 +85,7 @@ def add_lost_server(record: LaunchRecord, server: tuple[str, str] | None, step: 
     key = f"{record.feeds[-1]}/server"
     names = [name for name, member in record.members.items() if host in member.hosts]
     if names and all(incident.key != key for incident in record.incidents):
+        # The node counts as one failure, which is listed under the first of its replicas.
         loss = Incident(key, "failure", at, max(step, record.step), names[0], (host,), LOST_UNSEEN)
         remaining = len(record.members) - 1
         record.incidents.append(
@@ -104,7 +107,8 @@ def set_final_step(record: LaunchRecord, reached: int, saved: int | None, at: fl
         record.step = reached
         add_point(record.history, at, reached)
     if saved is not None and saved < record.step:
-        keys = {incident.key for incident in record.incidents if incident.back_s is None}
+        # The incidents that have stopped the job pay. The ``Pause`` only carries their keys.
+        keys = {incident.key for incident in record.incidents if not incident.has_recovered}
         record.steps_unsaved = record.step - saved
         roll_back(record, Pause(at, keys=keys), record.step, record.steps_unsaved)
         add_point(record.history, at, record.step)

@@ -11,8 +11,9 @@ from procguard.report import store
 from procguard.report.facts import Facts
 from procguard.report.page import render_page
 from procguard.report.record import LaunchRecord
+from procguard.report.stored_record import IN_USE_S
 from procguard.report.totals import build_report
-from procguard.report.writer import FINISH_TIMEOUT_S, IN_USE_S
+from procguard.report.writer import FINISH_TIMEOUT_S
 from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.system.threads import start_thread
 from procguard.wire.messages import clipped

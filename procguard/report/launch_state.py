@@ -1,7 +1,9 @@
-"""What one launcher knows of its launch, which the threads of its ``Recorder`` share.
+"""What one launcher knows for the job's report, shared between the threads of its ``Recorder``.
 
-The ``builder`` holds the record that follows from the launch's events. The other attributes are known apart
-from those events, and ``current`` adds them to a copy of the record.
+Most of it is the *record* of this launch's incidents and lost time, which ``builder`` derives from events
+such as commits and failures. Other knowledge does not come as an event: a warning, the newest checkpoint, or
+the step that a stopped job could still save. It is kept apart, because the builder's record can be replaced
+by one that another node has stored. ``current`` combines both, for each write and each dashboard update.
 """
 
 from __future__ import annotations
@@ -24,20 +26,23 @@ NODE_EVENTS_MAX = 100
 
 
 class LaunchState:
-    """The record of a launch, and the facts that complete it.
+    """The record of a launch, and what completes it. ``token`` is a unique ID of this launcher.
 
-    Hold ``lock`` to change the builder or a collection, and to call an ``add_`` method.
+    Hold ``lock`` to change the builder or a collection, and to call ``copy_details`` or an ``add_`` method.
     """
 
     def __init__(self, token: str) -> None:
         self.began_at = time.time()
+        """When this launcher started."""
         self.origin = time.monotonic()
         """The monotonic time of ``began_at``."""
         self.builder = RecordBuilder(token)
         self.lock = threading.Lock()
+
+        # ``current`` adds these to the record.
         self.warnings: dict[str, str] = {}
         self.own_facts: dict[str, Any] = {}
-        """The fields of ``Facts`` that this node has set. The others keep the values in the record."""
+        """The fields of ``Facts`` that this node has set, such as the script and the newest checkpoint."""
         self.delivered: list[str] = []
         """The keys of the alerts that the webhook has received."""
         self.node_events: deque[NodeEvent] = deque(maxlen=NODE_EVENTS_MAX)
@@ -50,8 +55,11 @@ class LaunchState:
         """The step from which a stopped job resumes. The steps from there to ``reached_step`` are lost."""
         self.server: tuple[str, str] | None = None
         """The token and host of the launcher that runs the lighthouse."""
+
+        # How far this launcher has come.
         self.outcome: Outcome | None = None
         self.signaled_at: float | None = None
+        """When it received a stop signal."""
         self.ended_at: float | None = None
         self.is_orphaned = False
         """Whether this node is a spare that no longer sees a round in progress."""
@@ -62,18 +70,15 @@ class LaunchState:
             return replace(self.builder.record.facts, **self.own_facts)
 
     def current(self) -> LaunchRecord:
-        """Return a copy of the builder's record, with everything else that is known."""
+        """Bring the builder's record up to date with ``node_events``, and return a completed copy."""
         with self.lock:
             self.add_node_events(self.builder.record, is_final=False)
             record = deepcopy(self.builder.record)
-            # These corrections assume that no further event follows, so they change only the copy.
             if self.ended_at is not None:
-                if self.outcome == "finished":
-                    corrections.add_lost_server(record, self.server, self.reached_step)
-                self.add_node_events(record, is_final=True)
-                corrections.set_final_step(record, self.reached_step, self.saved_step, self.ended_at)
+                self._add_ending(record, self.ended_at)
             record.previous_step = self.previous_step
             record.earlier_launches_s = self.earlier_launches_s
+            # The first writer dates the launch: its own start, unless the first event is even older.
             record.launched_at = record.launched_at or min(self.began_at, record.began_at or self.began_at)
             warnings = record.warnings | self.warnings
             record.warnings = {topic: text for topic, text in warnings.items() if text}
@@ -82,7 +87,24 @@ class LaunchState:
         record.updated_at = self.ended_at or self.now()
         return record
 
+    def _add_ending(self, copy: LaunchRecord, ended_at: float) -> None:
+        """Make the corrections that assume that no further event follows."""
+        # After the last step, no quorum forms that would reveal the loss of the lighthouse's node.
+        if self.outcome == "finished":
+            corrections.add_lost_server(copy, self.server, self.reached_step)
+        self.add_node_events(copy, is_final=True)
+        corrections.set_final_step(copy, self.reached_step, self.saved_step, ended_at)
+
+    def copy_details(self, stored: LaunchRecord) -> None:
+        """Copy from another node's record of this launch what no event carries."""
+        own = self.builder.record
+        own.facts = stored.facts
+        own.warnings = stored.warnings
+        own.launched_at = stored.launched_at
+        self.add_delivered(stored.delivered)
+
     def add_node_events(self, record: LaunchRecord, *, is_final: bool) -> None:
+        """Add ``node_events``. Unless ``is_final``, skip the failures that this attempt may yet report."""
         for event in self.node_events:
             corrections.add_node_event(record, event, is_final=is_final)
 

@@ -1,8 +1,10 @@
 """The stored record of one launch. Times are Unix seconds. New fields need defaults.
 
 A *launch* is one run of ``procguard-run`` on all of a job's nodes, with all of its restarts. ``accounting``
-builds its record from *feeds*, which are numbered sequences of events, and one node, the *writer*, stores it
-in the checkpoint directory.
+builds its record from events, and one node, the *writer*, stores it in the checkpoint directory.
+
+The events come in a numbered sequence, the *feed*: the lighthouse's with replicas, and otherwise a launcher's
+own. In a *takeover*, another node replaces that source, and continues the record with a new feed.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class Incident(Struct, frozen=True):
     """A failure or another event that has disturbed training, with its cause and its cost."""
 
     key: str
-    """The same on all nodes, also after a takeover."""
+    """The same on all nodes. It begins with "<feed>/", or without replicas with "<attempt>/"."""
     kind: Kind
     at: Time
     """When the incident began, which is before it was detected."""
@@ -73,13 +75,17 @@ class Incident(Struct, frozen=True):
     moved_to: Hosts = ()
     """The hosts on which the replica came back, if it left any of ``hosts``."""
     is_superseded: bool = False
-    """Whether this stall ended in its replica's dropping out, an incident that includes it."""
+    """Set on a stall if the stalled replica then dropped out. That later incident is listed instead."""
     has_origin: bool = False
     """Whether the kind, hosts and cause come from an ``Origin``."""
     has_culprits: bool = False
     """Whether the hosts come from a ``Note``, which takes precedence over an ``Origin``."""
     cause_kind: EventCause | UnsetType = UNSET
     min_replicas: UInt63 | UnsetType = UNSET
+
+    @property
+    def has_recovered(self) -> bool:
+        return self.back_s is not None
 
     def ends(self, attempt: str) -> bool:
         """Return whether this incident has interrupted that attempt of a job without replicas."""
@@ -158,7 +164,7 @@ class Pause(Struct):
 
 
 class Rollback(Struct, frozen=True):
-    """What each step of a rollback from ``step`` was charged, and to which incidents."""
+    """The last rollback, from ``step``, kept to refund the incidents in ``keys``. Times are per step."""
 
     step: UInt63
     lost_s: Time
@@ -177,6 +183,8 @@ class LaunchRecord(Struct):
     began_at: Time = 0.0
     updated_at: Time = 0.0
     outcome: Outcome | None = None
+
+    # Progress and totals.
     first_step: UInt63 | None = None
     step: UInt63 = 0
     first_commit_at: Time | None = None
@@ -190,6 +198,8 @@ class LaunchRecord(Struct):
     """Rolled-back steps that a returning replica still had. They are not part of ``steps_lost``."""
     failures: UInt63 = 0
     host_failures: Annotated[dict[Text, UInt63], _BOUNDED] = {}
+
+    # The timeline that the report shows.
     incidents: Annotated[list[Incident], _FEW] = []
     divergences: Annotated[list[Incident], _FEW] = []
     """Separate from ``incidents``, because they neither interrupt training nor end with a recovery."""
@@ -197,26 +207,29 @@ class LaunchRecord(Struct):
     pauses: Annotated[list[tuple[Time, Time]], _BOUNDED] = []
     """The periods in which incidents kept the whole job from training."""
 
-    # With the remaining fields, another launcher can continue the record.
+    # What ``accounting`` needs for the next event, which another launcher may apply.
     feeds: Annotated[list[str], _BOUNDED] = []
+    """The names of the feeds so far, oldest first."""
     position: UInt63 = 0
     """The number of events of the last feed that the record includes."""
     members: Annotated[dict[str, Member], _BOUNDED] = {}
     replicas: UInt63 = 0
     pause: Pause | None = None
+    """The pause in progress. The next commit adds it to the totals and to ``pauses``."""
     rollback: Rollback | None = None
     declared_s: Time = 0.0
-    """The last feed's total of declared pauses."""
+    """The time that the script has spent in ``pause_progress()``, as the last feed counts it."""
     step_s: Time = 0.0
     timed_steps: UInt63 = 0
     """The number of steps in ``step_s``, which is a moving average of the step time."""
     early_notes: Annotated[dict[str, Note], _BOUNDED] = {}
     """The diagnoses that arrived before their failure, by replica."""
     takeover: Pause | None = None
-    """The finished pause that began the last feed."""
+    """The finished pause of the last takeover, kept in case an ``outage`` turns out to have prolonged it."""
     outage: tuple[Text, Time] | None = None
     """The storage error that delayed the last feed's lighthouse, and for how long."""
 
+    # Further content for the report, ``procguard status`` and the webhook.
     warnings: Annotated[dict[Text, Text], _BOUNDED] = {}
     """Problems other than incidents, by topic, such as failing snapshots or a resume that differs."""
     facts: Facts = Facts()
@@ -228,6 +241,8 @@ class LaunchRecord(Struct):
     """The steps beyond ``step`` that a stopped launch could not save. They are part of ``steps_lost``."""
     previous_step: UInt63 | None = None
     """The step at which the previous launch was interrupted, or 0 if it finished."""
+
+    # More state for ``accounting``. New fields are appended, because their positions are released.
     min_replicas: UInt63 = 0
     attempt: Text = ""
     """Without replicas, identifies the latest start of the workers."""
@@ -237,7 +252,9 @@ class LaunchRecord(Struct):
     stalled_s: Time = 0.0
     """Without replicas, the length of a stall in progress."""
     waited_until: Time = 0.0
-    """When a launcher that had no workers received its stop signal."""
+    """When a stop signal ended a wait for nodes, or 0 if workers were running then."""
+
+    # What the report needs to combine this launch with the others.
     start_error: Text = ""
     """Why the launch failed before it could start any workers."""
     earlier_launches_s: Time = 0.0

@@ -1,15 +1,20 @@
-"""Follows a launch's events in a launcher, and stores its report.
+"""The launcher's entry point to the job's report: collects what happens, and has it stored.
 
-Every launcher keeps the whole record, so any of them can take over as the *writer*. The lighthouse has a
-thread here, and the storage has one in ``writer``, so that neither can block the launcher.
+Each launcher has a ``Recorder``, with its own copy of the launch's *record* of incidents and lost time. One
+node, the *writer*, stores its copy. ``RecordWriter`` decides which, and does the I/O in a thread.
 
-The writer is the one node that stores the record in the checkpoint directory. With replicas, ``follow`` polls
-the lighthouse for events, and sends it this node's diagnoses (*notes*). Without replicas, the launcher
-reports the events itself, through ``started``, ``stepped`` and ``ended``.
+Suppose that a rank crashes at step 100:
 
-In a job without replicas, events use the replica name "". ``described`` creates an event, and
-``RecordBuilder`` turns the events into the record. *Facts* describe the script, its nodes and its saved
-state.
+- Without replicas, the launcher sees everything itself. ``LaunchConsole`` has called ``started`` and
+  ``stepped``. It now calls ``ended`` for the crash, ``explain`` once it has the root cause, and ``started``
+  for the restart. These go straight into the record, in which the job is one replica named "".
+- With replicas, the lighthouse sees the steps and the crash, and the thread that ``follow`` has started polls
+  it for these events. What only this node knows goes to the lighthouse as a *note*, and comes back to all
+  nodes as an event. ``GroupConsole`` sends the root cause (``explain``), why it has terminated healthy ranks
+  (``terminated``), and failures outside training (``attempt_failed``).
+
+Neither way reaches the other nodes if this node is leaving, or the lighthouse is down. ``witnessed``
+therefore passes a stop signal or a crash through a file in the checkpoint directory.
 """
 
 from __future__ import annotations
@@ -33,7 +38,8 @@ from procguard.report.builder import RecordBuilder, described
 from procguard.report.facts import Facts
 from procguard.report.launch_state import LaunchState
 from procguard.report.record import Incident, LaunchRecord, NodeEvent, Outcome, goodput
-from procguard.report.writer import FINISH_TIMEOUT_S, IN_USE_S, POLL_S, WRITE_S, WRITER_WAIT_S, RecordWriter
+from procguard.report.stored_record import IN_USE_S
+from procguard.report.writer import FINISH_TIMEOUT_S, POLL_S, WRITE_S, WRITER_WAIT_S, RecordWriter
 from procguard.system.threads import start_thread
 from procguard.transport.base import MemberTransport
 from procguard.wire.codec import try_decode
@@ -81,12 +87,12 @@ class Recorder:
 
     Args:
         directory: returns the checkpoint directory, or an empty string while it is unknown.
-        is_writer: true on one node. If that node is lost, the lighthouse appoints another.
+        is_writer: true on the one node that is the writer by default. Another replaces it if it is lost.
     """
 
     def __init__(self, directory: Callable[[], str], is_writer: Callable[[], bool]) -> None:
         self._directory = directory
-        self._is_writer = is_writer
+        self._is_default_writer = is_writer
         self._token = uuid4().hex
         self._launch = LaunchState(self._token)
         self._notes: dict[str, tuple[float, FeedEvent]] = {}
@@ -102,9 +108,9 @@ class Recorder:
     def follow(
         self, connect: Callable[[], MemberTransport], job_id: str, *, is_external: bool = False
     ) -> None:
-        """Take the events from a lighthouse. Unless it is external, the writer's launcher runs it."""
+        """Take the events from a lighthouse. Unless it is external, the default writer runs it."""
         self._is_external = is_external
-        self._writer.has_feed = True
+        self._writer.has_replicas = True
         self._follower = self._follower or start_thread(
             "procguard-report", lambda: self._follow(connect, job_id)
         )
@@ -155,7 +161,13 @@ class Recorder:
         tag: str = "",
         has_former_spare: bool = False,
     ) -> None:
-        """Record a start of the workers of a job without replicas."""
+        """Record a start of the workers of a job without replicas.
+
+        Args:
+            was_spare: whether this node has missed the previous attempt.
+            tag: the same on all nodes. It distinguishes the attempt from those of other launches.
+            has_former_spare: whether any node has been a spare, so that even attempt 0 continues a launch.
+        """
         with self._launch.lock:
             # A spare's own record has a gap, so it continues the stored one.
             if was_spare and not self._launch.builder.is_inherited:
@@ -169,7 +181,7 @@ class Recorder:
         """Call this periodically while this node is a spare of a job without replicas.
 
         A spare is *orphaned* while no round runs. If no other node then writes the stored record, the spare
-        *inherits* it (see ``writer``).
+        *inherits* it (see ``writer_takeover``).
         """
         with self._launch.lock:
             self._launch.is_orphaned = not is_job_running
@@ -207,12 +219,13 @@ class Recorder:
             if kind == "failure":
                 self._launch.node_events.append(event)
             else:
+                # A departure only stops the other nodes from counting this one as lost, so it is not added
+                # here. ``left`` or the lighthouse records the incident.
                 self._launch.signaled_at = event.at
                 # Without ``members``, no workers were running, so the signal ends a wait for them.
                 own.waited_until = 0.0 if own.members else event.at
-        # The event reaches the writer through a file. ``feeds`` is empty until this node has recorded
-        # anything.
-        if has_peers and own.feeds and self._directory():
+        has_events = bool(own.feeds)
+        if has_peers and has_events and self._directory():
             self._writer.share(event)
 
     def has_departed(self, host: str) -> bool:
@@ -277,7 +290,7 @@ class Recorder:
 
     @property
     def is_writer(self) -> bool:
-        """Whether this node is the writer, and has tried to read what its predecessor stored."""
+        """Whether this node now stores the record, and has tried to read what its predecessor stored."""
         return self._writer.is_writing
 
     def current(self) -> LaunchRecord:
@@ -308,7 +321,10 @@ class Recorder:
             return sum(self._launch.builder.record.lost_s.values())
 
     def finish(self, outcome: Outcome | None, *, awaits_writer: bool = False) -> Summary:
-        """Fetch the last events and write the page. Later calls return the same result."""
+        """Fetch the last events and write the page. Later calls return the same result.
+
+        Set ``awaits_writer`` if the whole job ends. This node then waits for the writer's final record.
+        """
         if self._summary is None:
             self._stop_following.set()
             self._wake.set()
@@ -323,30 +339,30 @@ class Recorder:
             record = final or self.current()
             record = closed(record, outcome, record.updated_at)
             self._closed = record
-            duration_s = record.updated_at - (record.launched_at or self._launch.began_at)
-            ratio = goodput(record.productive_s, record.observed_s)
-            previous = record.previous_step
-            first = record.first_step
-            repeated = None if previous is None or first is None else max(0, previous - first)
-            self._summary = Summary(
-                record.step,
-                duration_s,
-                record.failures,
-                ratio,
-                self._writer.page,
-                repeated,
-                record.steps_regained,
-                final is not None,
-                record.steps_unsaved,
-                tuple(record.warnings.items()),
-            )
+            self._summary = self._summarize(record, is_stored=final is not None)
         return self._summary
+
+    def _summarize(self, record: LaunchRecord, *, is_stored: bool) -> Summary:
+        previous = record.previous_step
+        first = record.first_step
+        return Summary(
+            step=record.step,
+            duration_s=record.updated_at - (record.launched_at or self._launch.began_at),
+            failures=record.failures,
+            goodput=goodput(record.productive_s, record.observed_s),
+            report=self._writer.page,
+            repeated_steps=None if previous is None or first is None else max(0, previous - first),
+            steps_regained=record.steps_regained,
+            is_stored=is_stored,
+            steps_unsaved=record.steps_unsaved,
+            warnings=tuple(record.warnings.items()),
+        )
 
     def close(self) -> None:
         self.finish(None)
         self._writer.close()
 
-    # --- the lighthouse's thread
+    # --- the thread that polls the lighthouse
 
     def _follow(self, connect: Callable[[], MemberTransport], job_id: str) -> None:
         with closing(Observer(connect(), RECONNECT_AFTER_S)) as observer:
@@ -370,23 +386,32 @@ class Recorder:
                     self._wake.wait(POLL_S)
 
     def _request(self, job_id: str) -> FeedRequest:
-        roles = bool(self._directory()), self._is_writer()  # the fields ``can_write`` and ``is_writer``
+        can_write = bool(self._directory())
+        is_default_writer = self._is_default_writer()
         with self._launch.lock:
             now = time.monotonic()
             pending = islice(self._notes.items(), NOTES_MAX)
             notes = tuple((key, note._replace(delay_s=now - at)) for key, (at, note) in pending)
+            cursor = self._launch.builder.cursor
             request = FeedRequest(
-                job_id, self._token, *self._launch.builder.cursor, now - self._launch.origin, *roles, notes
+                job_id,
+                self._token,
+                cursor.feed,
+                cursor.position,
+                uptime_s=now - self._launch.origin,
+                can_write=can_write,
+                is_writer=is_default_writer,
+                notes=notes,
             )
-        is_serving = request.is_writer and not self._is_external
-        if is_serving:  # the job can finish before this node's new lighthouse has answered
+        runs_lighthouse = is_default_writer and not self._is_external
+        if runs_lighthouse:  # the job can finish before this node's new lighthouse has answered
             self._launch.server = self._token, clipped(socket.gethostname())
-        return request._replace(lighthouse_host=clipped(socket.gethostname()) if is_serving else "")
+        return request._replace(lighthouse_host=clipped(socket.gethostname()) if runs_lighthouse else "")
 
     def _receive(self, answer: FeedAnswer | None) -> None:
         """Apply the lighthouse's answer. A late one is passed as None, because its ages would be wrong."""
-        self._writer.is_answered = answer is not None
-        self._writer.is_appointed = answer is not None and answer.writer == self._token
+        self._writer.is_lighthouse_reachable = answer is not None
+        self._writer.is_appointed_by_lighthouse = answer is not None and answer.writer == self._token
         if answer is not None:
             with self._launch.lock:
                 # The events carry ages instead of times, so date them from this node's time of the request.

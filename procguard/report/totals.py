@@ -3,8 +3,15 @@
 A *launch* is one run of ``procguard-run``. Its record has the losses within it. This module adds the losses
 between two launches, which are the downtime and the repeated steps, and groups all incidents by cause.
 
-In a record, ``observed_s`` runs from the first commit to ``accounted_at``, and ``productive_s`` is the part
-of it that counts as goodput. A *rewind* is the user's return to an earlier checkpoint between two launches.
+Suppose that steps take 1 s, a launch is killed at step 100, and the next one commits its first step 60 s
+later. Those 60 s join the *observed* time, of which the goodput is the *productive* share:
+
+- If it has resumed from step 90, then 59 s are lost as "restart", and ten productive seconds as "repeated".
+- If it has resumed from step 102, the killed launch had trained beyond its last record. Only 57 s are lost.
+
+An incident's ``lost_s`` is its whole pause, and ``share_s`` its part if several overlap. ``back_s`` is
+the time until its recovery. A *departure* is a graceful exit, and a *rewind* is the user's return to an
+earlier checkpoint between two launches.
 """
 
 from __future__ import annotations
@@ -43,11 +50,11 @@ _ENDINGS: dict[Outcome | None, tuple[Kind, str]] = {
     "stopped": ("departure", "stopped on request"),
 }
 _DETAILS = re.compile(r"(?<![0-9.])[0-9.]+ (ms|s|min)\b|\bstep [0-9]+| \(stacks: .*|, stacks: .*")
-"""Causes that differ only in a duration, a step or a log's path are grouped."""
+"""Durations, steps and paths of logs, as in "no progress for [31.5 s] at [step 7]"."""
 _RANKS = re.compile(r"^ranks? [0-9, -]*[0-9]( on \S+| \(\S+\))? | \(rank [0-9]+\)$|(?<= \()rank [0-9]+: ")
-"""The rank and host in a cause. A group of causes names them only if they are always the same."""
+"""The rank and host, as in "[rank 3 on node-1 ]raised KeyError"."""
 _NUMBER = re.compile(r"(?<!\.py:)(?<![0-9])(?:0x[0-9a-fA-F]+|[0-9]+(?:\.[0-9]+)*)")
-"""Causes that differ only in such sizes, indices or addresses are grouped. A line of source code counts."""
+"""Sizes, indices and addresses, but not source lines, as in "index [12] is out of range (train.py:40)"."""
 
 
 class Launch(Struct, omit_defaults=True):
@@ -120,48 +127,64 @@ def losses(report: Report) -> dict[str, float]:
     return paused | {"Fewer replicas": report.reduced_s}
 
 
+class _Totals:
+    """The sums over a job's launches, to which the methods add the losses between two of them."""
+
+    def __init__(self, records: Sequence[LaunchRecord]) -> None:
+        self.lost = {name: sum(record.lost_s.get(name, 0.0) for record in records) for name in CATEGORIES}
+        self.productive_s: float = sum(record.productive_s for record in records)
+        self.observed_s: float = sum(record.observed_s for record in records)
+        self.steps_lost: int = sum(record.steps_lost for record in records)
+
+    @property
+    def lost_s(self) -> float:
+        return sum(self.lost.values())
+
+    def add_relaunch(self, before: LaunchRecord, after: LaunchRecord, ending_keys: set[str]) -> None:
+        """Add the loss between two launches, and charge it to the incidents that ended the first."""
+        steps_back = 0 if after.first_step is None else before.step - after.first_step
+        repeated_steps = max(0, steps_back)
+        unrecorded_steps = max(0, -steps_back)
+        if before.is_rewound and repeated_steps:  # the user's choice is an incident of its own
+            rewind = _rewind_incident(before, after, repeated_steps)
+            before.incidents.append(rewind)
+            self._add_repeats(repeated_steps, rewind.lost_s)
+            repeated_steps = 0
+        if before.outcome == "finished":  # training a finished job further is not a recovery
+            return
+        earlier_s = self.lost_s
+        last_commit_at = before.accounted_at or 0.0
+        gap_s = (after.first_commit_at or 0.0) - last_commit_at
+        if 0 < gap_s < RESUMED_WITHIN_S:
+            # The gap ends with the next launch's first commit, so it includes one useful step.
+            useful_s = min(gap_s, after.step_s + unrecorded_steps * before.step_s)
+            self.lost["restart"] += gap_s - useful_s
+            self.observed_s += gap_s
+            self.productive_s += useful_s
+        if repeated_steps:
+            self._add_repeats(repeated_steps, min(repeated_steps * before.step_s, before.productive_s))
+        _charge_relaunch(before, after, ending_keys, self.lost_s - earlier_s, repeated_steps)
+
+    def _add_repeats(self, steps: int, seconds: float) -> None:
+        self.steps_lost += steps
+        self.lost["repeated"] += seconds
+        self.productive_s -= seconds
+
+
 def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Report:
     """Return the report of a job, given the records of its launches.
 
     ``stored`` is in order, has None for each unreadable launch, and has at least one record.
     """
     records = [closed(record, record.outcome, record.updated_at) for record in stored if record is not None]
-    lost = {name: sum(record.lost_s.get(name, 0.0) for record in records) for name in CATEGORIES}
-    productive_s = sum(record.productive_s for record in records)
-    observed_s = sum(record.observed_s for record in records)
-    steps_lost = sum(record.steps_lost for record in records)
+    totals = _Totals(records)
     trained = [record for record in records if record.first_commit_at is not None]
     # The incidents from which each launch had not recovered. ``closed`` has removed that pause from its copy.
     last_keys = {record.began_at: record.pause.keys for record in stored if record and record.pause}
     for before, after in pairwise(trained):
-        steps = 0 if after.first_step is None else before.step - after.first_step
-        if before.is_rewound and steps > 0:
-            rewind = _rewind_incident(before, after, steps)
-            before.incidents.append(rewind)
-            lost["repeated"] += rewind.lost_s
-            productive_s -= rewind.lost_s
-            steps_lost += steps
-            steps = 0
-        if before.outcome == "finished":
-            continue
-        earlier_s = sum(lost.values())
-        # A launch that was killed may have committed steps after its last write, which makes this negative.
-        repeated_s = min(steps * before.step_s, before.productive_s)
-        gap_s = (after.first_commit_at or 0.0) - (before.accounted_at or 0.0)
-        if 0 < gap_s < RESUMED_WITHIN_S:
-            # The gap ends with the next launch's first commit, so it includes one useful step.
-            useful_s = min(gap_s, after.step_s + max(0.0, -repeated_s))
-            lost["restart"] += gap_s - useful_s
-            observed_s = observed_s + gap_s
-            productive_s = productive_s + useful_s
-        if steps > 0:
-            lost["repeated"] += repeated_s
-            steps_lost = steps_lost + steps
-            productive_s = productive_s - repeated_s
-        keys = last_keys.get(before.began_at, set())
-        _charge_relaunch(before, after, keys, sum(lost.values()) - earlier_s, max(0, steps))
+        totals.add_relaunch(before, after, last_keys.get(before.began_at, set()))
     if trained:
-        steps_lost += _charge_unsaved_steps(trained[-1])
+        totals.steps_lost += _charge_unsaved_steps(trained[-1])
     incidents = [
         listed for record in records for listed in record.all_incidents if _is_listed(listed, record)
     ]
@@ -175,33 +198,33 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
         warnings.append(f"Launches that are omitted as damaged or from a newer release: {unreadable}.")
     if unlisted := failures - sum(incident.kind == "failure" for incident in incidents):
         warnings.append(f"Earlier failures that are counted but not listed: {unlisted}.")
-    if mode_of(records) == "replicas" and not lost["stragglers"]:  # only one world measures them
-        del lost["stragglers"]
+    if mode_of(records) == "replicas" and not totals.lost["stragglers"]:  # only one world measures them
+        del totals.lost["stragglers"]
     facts = (trained or records)[-1].facts
     written = [record.facts.checkpoints_written for record in records if record.facts.mode]
     return Report(
-        VERSION,
-        directory,
-        (trained or records)[-1].step,
-        failures,
-        goodput(productive_s, observed_s),
-        observed_s,
-        sum(lost.values()),
-        lost,
-        max(0.0, observed_s - productive_s - sum(lost.values())),
-        steps_lost,
-        _causes(incidents),
-        hosts.most_common(),
-        list(_launches(records)),
-        incidents,
-        [span for record in records for span in record.spans][-SPANS_MAX:],
-        [pause for record in records for pause in record.pauses][-SPANS_MAX:],
-        warnings,
-        facts.script,
-        facts.versions,
-        mode_of(records),
-        [saved for record in records for saved in record.facts.checkpoints][-CHECKPOINTS_MAX:],
-        sum(written) if written else None,
+        version=VERSION,
+        directory=directory,
+        step=(trained or records)[-1].step,
+        failures=failures,
+        goodput=goodput(totals.productive_s, totals.observed_s),
+        observed_s=totals.observed_s,
+        lost_s=totals.lost_s,
+        lost_by_category=totals.lost,
+        reduced_s=max(0.0, totals.observed_s - totals.productive_s - totals.lost_s),
+        steps_lost=totals.steps_lost,
+        causes=_causes(incidents),
+        host_failures=hosts.most_common(),
+        launches=list(_launches(records)),
+        incidents=incidents,
+        spans=[span for record in records for span in record.spans][-SPANS_MAX:],
+        pauses=[pause for record in records for pause in record.pauses][-SPANS_MAX:],
+        warnings=warnings,
+        script=facts.script,
+        versions=facts.versions,
+        mode=mode_of(records),
+        checkpoints=[saved for record in records for saved in record.facts.checkpoints][-CHECKPOINTS_MAX:],
+        checkpoints_written=sum(written) if written else None,
     )
 
 
@@ -214,6 +237,7 @@ def _warnings(records: Sequence[LaunchRecord]) -> Iterator[str]:
 
 
 def _is_listed(incident: Incident, launch: LaunchRecord) -> bool:
+    """Return False for a stall that a failure has superseded, and for a node that left a finished job."""
     is_after_end = launch.outcome == "finished" and incident.step == launch.step and incident.back_s is None
     return not (incident.is_superseded or (incident.kind == "departure" and is_after_end))
 
@@ -269,13 +293,14 @@ def _charge_relaunch(
         for index, incident in enumerate(before.incidents)
         if incident.key in keys and not incident.is_superseded
     ]
-    if not ending:
+    if not ending:  # the launch has recorded no reason, so derive one from its outcome
         kind, cause = _ENDINGS[before.outcome]
         if kind == "failure":
             before.failures += 1
         ending = [len(before.incidents)]
         at = before.accounted_at or before.updated_at
-        before.incidents.append(Incident(f"{before.feeds[-1]}/end", kind, at, before.step, "", (), cause))
+        key = f"{before.feeds[-1]}/end"  # the name of a feed of events is unique to its launch
+        before.incidents.append(Incident(key, kind, at, before.step, replica="", hosts=(), cause=cause))
     for index in ending:
         charged = before.incidents[index]
         before.incidents[index] = replace(
@@ -292,28 +317,42 @@ def _causes(incidents: Sequence[Incident]) -> list[RootCause]:
     """Group the incidents by cause, the most expensive first. A stall that ended in a failure counts once."""
     causes: dict[tuple[str, str], RootCause] = {}
     texts: dict[tuple[str, str], list[str]] = {}
-    for incident in incidents:
-        if (incident.kind != "departure" or incident.share_s >= DEPARTURE_COST_S_MIN) and (
-            incident.kind != "stall" or incident.share_s
-        ):
-            text = incident.root_cause or incident.cause
-            line = "" if f"({incident.line.partition(' ')[0]})" in text else incident.line
-            key = _NUMBER.sub("0", _RANKS.sub("", _DETAILS.sub("", text))), line
-            cause = causes.setdefault(key, RootCause(text, incident.line))
-            texts.setdefault(key, []).append(text)
-            cause.count = cause.count + 1
-            cause.lost_s = cause.lost_s + incident.share_s
-            cause.hosts = sorted({*cause.hosts, *incident.hosts})
+    for incident in filter(_counts_as_cause, incidents):
+        text = incident.root_cause or incident.cause
+        key = _group_key(text, incident.line)
+        cause = causes.setdefault(key, RootCause(text, incident.line))
+        texts.setdefault(key, []).append(text)
+        cause.count += 1
+        cause.lost_s += incident.share_s
+        cause.hosts = sorted({*cause.hosts, *incident.hosts})
     for key, cause in causes.items():
         cause.cause = _common_text(texts[key])
     return sorted(causes.values(), key=lambda cause: -cause.lost_s)
 
 
+def _counts_as_cause(incident: Incident) -> bool:
+    if incident.kind == "departure":
+        return incident.share_s >= DEPARTURE_COST_S_MIN
+    return incident.kind != "stall" or bool(incident.share_s)
+
+
+def _group_key(text: str, line: str) -> tuple[str, str]:
+    """Return a cause without what varies between its occurrences, and its source line unless it has that."""
+    pattern = _NUMBER.sub("0", _RANKS.sub("", _DETAILS.sub("", text)))
+    place, _, _ = line.partition(" ")
+    return pattern, "" if f"({place})" in text else line
+
+
 def _common_text(texts: Sequence[str]) -> str:
-    """Return the first of a group's causes, without a rank that varies, and with N for a number that does."""
-    if len({tuple(found[0] for found in _RANKS.finditer(_DETAILS.sub("", text))) for text in texts}) > 1:
+    """Return the first of a group's causes, without a rank that varies, and with N for a number that does.
+
+    "rank 0 raised KeyError: 12" and "rank 3 raised KeyError: 40" become "raised KeyError: N".
+    """
+    ranks = {tuple(found[0] for found in _RANKS.finditer(_DETAILS.sub("", text))) for text in texts}
+    if len(ranks) > 1:
         texts = [_RANKS.sub("", text) for text in texts]
     if len({_DETAILS.sub("", text) for text in texts}) == 1:
         return texts[0]
+    # The nth column has the nth number of every text.
     columns = zip(*map(_NUMBER.findall, texts), strict=False)
     return _NUMBER.sub(lambda found: found[0] if len(set(next(columns, ()))) == 1 else "N", texts[0])

@@ -14,7 +14,7 @@ from procguard.config.lighthouse import load_lighthouse_config
 from procguard.errors import ConfigError, UsageError
 from procguard.lighthouse.events import LighthouseOptions, Outbox
 from procguard.lighthouse.incidents.accounts import Accounts
-from procguard.report.live import publisher
+from procguard.report.live import lighthouse_link, outbox, publisher
 from procguard.report.live.alerts import SETTLE_S, Alerts, risk_alerts
 from procguard.wire.account_messages import END, AccountReport, AccountState, Alert, Standing
 from tests.lighthouse.scenario import SETTINGS
@@ -203,10 +203,11 @@ def posting(monkeypatch):
             world.journal.record.updated_at = world.now
             reporter._publish(None)
 
-    monkeypatch.setattr(publisher, "time", Mock(monotonic=lambda: world.now))
+    for module in publisher, lighthouse_link:
+        monkeypatch.setattr(module, "time", Mock(monotonic=lambda: world.now))
     monkeypatch.setattr(publisher, "start_thread", Mock())
-    monkeypatch.setattr(publisher, "Webhook", lambda url: Mock(send=send))
-    monkeypatch.setattr(publisher, "Observer", lambda *_: Mock(request=request))
+    monkeypatch.setattr(outbox, "Webhook", lambda url: Mock(send=send))
+    monkeypatch.setattr(lighthouse_link, "Observer", lambda *_: Mock(request=request))
     console = Mock(
         idle_s=0.0, is_stopped=False, is_pausing=False, start_error="", lighthouse=Mock(is_separate=False)
     )

@@ -1,12 +1,16 @@
 """Corrects a record's incidents with what the launchers know about their causes.
 
-The lighthouse sees only that a rank has exited. A *note* is a launcher's diagnosis of that failure. An
-*origin* is the event for which a launcher has terminated healthy ranks. Both can arrive before or after the
-incident. A job without replicas has one member, whose name is empty.
+Suppose that a replica spans nodes A and B. A rank on A raises, so B's launcher terminates its healthy ranks.
+The lighthouse sees only exits. If it sees B's first, the incident has ``hosts`` B and the ``cause`` "exit
+code 143". Two reports correct that, and each can arrive before or after the incident:
+
+- B's launcher sends the *origin*, which is why it terminated its ranks. That replaces the hosts and cause.
+- A's launcher sends a *note* with its diagnosis. That adds the ``root_cause``, such as the exception, and its
+  source ``line``. A note's ``hosts`` is its sender, and its ``culprits`` are the hosts that it blames.
 
 A *departure* is a graceful exit, which does not count as a failure. An ``UNSEEN`` failure is the inferred
-loss of a node. An incident's ``back_s`` is the time until its recovery, or None while it lasts. An event's
-``delay_s`` is how long the launcher held it before sending it.
+loss of a node. A job without replicas is one replica, whose name is empty. An event's ``delay_s`` is how long
+the launcher held it before sending it, and an incident's ``back_s`` is the time until its recovery.
 """
 
 from __future__ import annotations
@@ -37,25 +41,31 @@ NOTE_ERROR_S = 0.5
 
 
 def apply_note(record: LaunchRecord, event: FeedEvent, at: float) -> None:
-    """Attach a launcher's diagnosis to its incident, or keep it until that incident arrives.
-
-    ``event.seconds`` is how long the failure went undetected. A replica that is not a member has failed
-    outside training, which the lighthouse does not report.
-    """
+    """Attach a launcher's diagnosis to its incident, or keep it until that incident arrives."""
     name = event.replica
     noted_at = at - event.delay_s
-    began_at = max(record.began_at, noted_at - event.seconds)
-    note = Note(event.text, event.detail, began_at, event.hosts, event.culprits)
-    if (incident := _incident_at(record, name, noted_at)) is not None:
-        if not name:  # the diagnosis is about the workers, and not about a node that dropped out later
-            attempt = incident.key.partition("/")[0]
-            incident = next(incident for incident in record.incidents if incident.ends(attempt))
-            if incident.cause_kind is EventCause.UNSEEN:
-                return
-        explain(record, incident, note)
-    elif name in record.members:
+    undetected_s = event.seconds
+    began_at = max(record.began_at, noted_at - undetected_s)
+    note = Note(
+        root_cause=event.text,
+        line=event.detail,
+        began_at=began_at,
+        hosts=event.hosts,
+        culprits=event.culprits,
+    )
+    latest = _incident_at(record, name, noted_at)
+    if latest is not None and name:
+        explain(record, latest, note)
+    elif latest is not None:
+        # Without replicas, an attempt can have two incidents: a worker fails, and a node is lost during the
+        # restart. The diagnosis is about the first. If that is a lost node, the workers saw only its effects.
+        attempt, _, _ = latest.key.partition("/")
+        first = next(incident for incident in record.incidents if incident.ends(attempt))
+        if first.cause_kind is not EventCause.UNSEEN:
+            explain(record, first, note)
+    elif name in record.members:  # the lighthouse has yet to report the failure
         record.early_notes[name] = note
-    else:
+    else:  # it was not training, so the lighthouse never will
         add_incident(record, event._replace(kind=EventKind.FAILURE, text="failed outside training"), at)
         explain(record, record.incidents[-1], note)
 
@@ -77,9 +87,9 @@ def apply_origin(record: LaunchRecord, event: FeedEvent, noted_at: float) -> Non
 
 def apply_failed_start(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     """Count the failure, unless the lighthouse or another node of the replica reports it."""
-    # The attempt ran for ``event.seconds``. An incident since its start is the same failure, and the margin
-    # keeps the previous attempt's incident out.
-    since = at - event.seconds + min(NOTE_ERROR_S, event.seconds / 2)
+    # An incident since the attempt's start is the same failure. The margin excludes the previous attempt's.
+    attempt_s = event.seconds
+    since = at - attempt_s + min(NOTE_ERROR_S, attempt_s / 2)
     own = (
         incident
         for incident in record.incidents
@@ -98,26 +108,34 @@ def explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
     if is_unseen and {*note.hosts} - {*incident.hosts}:  # a survivor saw only the effects
         return
     explained = replace(incident, root_cause=note.root_cause, line=note.line or incident.line)
-    # To the lighthouse, a hung replica that its launcher terminates looks like a preempted one.
     if incident.kind == "departure":
-        count_failure(record, incident.hosts)
-        earlier_s = max(0.0, incident.at - note.began_at)
-        back_s = None if incident.back_s is None else incident.back_s + earlier_s
-        explained = replace(explained, kind="failure", at=incident.at - earlier_s, back_s=back_s)
-        # The time before the termination was counted as restart, but was spent detecting the hang. It is
-        # still in the open pause, or else already in the totals.
-        if record.pause is not None and incident.key in record.pause.keys:
-            parts = record.pause.seconds
-        else:
-            parts = record.lost_s
-            earlier_s = min(earlier_s, incident.lost_s)
-        add_seconds(parts, "detection", min(earlier_s, parts.get("restart", 0.0)))
-        deduct(parts, ["restart"], earlier_s)
+        explained = _reclassify_as_hang(record, explained, note.began_at)
     if note.culprits and explained.kind == "failure":  # the first rank to exit may only have lost its peer
         retract_failure(record, incident.hosts)
         count_failure(record, note.culprits)
         explained = replace(explained, hosts=note.culprits, has_culprits=True)
     update_incidents(record, lambda known: known is incident, lambda _: explained)
+
+
+def _reclassify_as_hang(record: LaunchRecord, departure: Incident, hung_at: float) -> Incident:
+    """Return the departure as a failure that began at ``hung_at``, and correct the record's totals.
+
+    To the lighthouse, a hung replica that its launcher terminates looks like a preempted one.
+    """
+    count_failure(record, departure.hosts)
+    hung_s = max(0.0, departure.at - hung_at)
+    # That time was booked as restart, but was spent detecting the hang. Until the next commit, it is in
+    # ``record.pause``, and afterward in the totals.
+    if record.pause is not None and departure.key in record.pause.keys:
+        by_category = record.pause.seconds
+        moved_s = hung_s
+    else:
+        by_category = record.lost_s
+        moved_s = min(hung_s, departure.lost_s)
+    add_seconds(by_category, "detection", min(moved_s, by_category.get("restart", 0.0)))
+    deduct(by_category, ["restart"], moved_s)
+    back_s = None if departure.back_s is None else departure.back_s + hung_s
+    return replace(departure, kind="failure", at=departure.at - hung_s, back_s=back_s)
 
 
 def attribute_to_origin(record: LaunchRecord, incident: Incident, origin: Origin) -> None:

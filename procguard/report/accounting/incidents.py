@@ -71,32 +71,33 @@ def count_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
 
 
 def retract_failure(record: LaunchRecord, hosts: tuple[str, ...]) -> None:
+    """Undo ``count_failure``, because the failure was a departure after all, or other hosts are to blame."""
     record.failures -= 1
     record.host_failures = dict(Counter(record.host_failures) - Counter(hosts))
 
 
 def awaits_origin(incident: Incident) -> bool:
-    """Return whether the incident names a rank that its launcher may have terminated for another's sake.
+    """Return whether the incident blames a terminated rank, and no launcher has yet reported the reason.
 
-    The *origin* is the launcher's report of that other event, which ``causes`` then puts in its place.
+    Suppose that rank 1 crashes, so that a launcher terminates rank 0. The lighthouse may see rank 0 exit
+    first. The launcher then reports the crash as the *origin*, which replaces the incident's hosts and cause.
     """
     return incident.cause_kind is EventCause.RANK_TERMINATED and not incident.has_origin
 
 
 def is_down(incident: Incident, replica: str) -> bool:
     """Return whether this incident has taken ``replica`` out of the job, and the replica is not back."""
-    return incident.replica == replica and incident.back_s is None and incident.kind != "stall"
+    return incident.replica == replica and not incident.has_recovered and incident.kind != "stall"
 
 
 def _key(record: LaunchRecord, event: FeedEvent) -> str:
-    """Return the key of a new incident, which every node derives identically.
-
-    With replicas, all nodes read the lighthouse's *feed* of events, so the position in it is the key. Only a
-    job without replicas has an ``attempt``, within which its incidents are numbered.
-    """
+    """Return the key of a new incident. All nodes must derive the same, so that only one posts its alert."""
     if not record.attempt:
+        # With replicas, all nodes read the lighthouse's feed of events. "<feed>/17/b" is its 17th event.
         return f"{record.feeds[-1]}/{record.position}/{event.replica}"
-    # Without replicas, each node has a feed of its own.
+    # Without replicas, each node has its own events, but all agree on the attempt and the step.
     if event.kind is EventKind.STALL:
         return f"{record.attempt}/stall-{record.step}"
-    return f"{record.attempt}/{sum(incident.ends(record.attempt) for incident in record.incidents)}"
+    # Whichever symptom a node sees first is "<attempt>/0". A node that is lost in addition is "<attempt>/1".
+    earlier_interruptions = sum(incident.ends(record.attempt) for incident in record.incidents)
+    return f"{record.attempt}/{earlier_interruptions}"

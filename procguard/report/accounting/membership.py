@@ -1,12 +1,17 @@
 """Records the events with which training resumes: a replica joins, and a quorum forms.
 
-They divide the *pause* (the gap between two commits) into restart and healing, and reveal rollbacks and
-unreported failures. A *member* is a replica that is training. A job without replicas has one member, whose
-name is empty.
+A *pause* is a gap between two commits. Its time is booked as lost under categories, and charged to the
+incidents in ``pause.keys``. Suppose that replica b has crashed at step 100:
 
-Each lighthouse has its own *feed* of events, which lists a quorum's joins before the quorum. In a join,
-``text`` is the incarnation, and ``detail`` the replica that it heals from. A pause ``needs_quorum`` from a
-member's dropping out until the next quorum.
+    QUORUM 100    The others regroup. The time since the crash was detected is "restart".
+    COMMIT 101    The first pause ends, and the job trains without b.
+    JOIN b        b is back at step 150. This opens a second pause, which is also charged to the crash.
+    QUORUM 150    The time until the next commit, in which b loads a peer's state, is "healing".
+
+Had all replicas crashed, the quorum might be at step 90, which makes ten steps "repeated".
+
+A *member* is a replica that is training. A job without replicas has one member, whose name is empty, and
+which joins at every restart. Each lighthouse has its own *feed* of events, and the current one's is the last.
 """
 
 from __future__ import annotations
@@ -40,21 +45,25 @@ from procguard.wire.feed_messages import EventCause, FeedEvent
 def apply_join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     """Add a member. If it replaces an incarnation whose end was never reported, record that loss first."""
     name = event.replica
-    known = record.members.get(event.replica)
-    # After a takeover, the new lighthouse reports the surviving members again.
-    if known is not None and known.incarnation == event.text:
+    incarnation = event.text
+    known = record.members.get(name)
+    if known is not None and known.incarnation == incarnation:
+        # A new lighthouse reports the surviving members again.
         known.feed = record.feeds[-1]
         known.hosts = known.hosts or event.hosts
         return
+    is_one_world = not name
     if known is not None:
-        gone = tuple(host for host in known.hosts if host not in event.hosts)
-        if name or not {*known.hosts} < {*event.hosts}:  # a job without replicas restarts to admit a node
+        has_restarted_to_grow = is_one_world and {*known.hosts} < {*event.hosts}
+        if not has_restarted_to_grow:
+            gone = tuple(host for host in known.hosts if host not in event.hosts)
             add_unseen_failure(record, name, gone or lost_hosts(record, name, known), at)
         remove_member(record, name, at)
-    record.attempt = "" if name else event.text
-    record.members[name] = Member(event.text, event.hosts, at, record.feeds[-1])
+    record.attempt = incarnation if is_one_world else ""
+    record.members[name] = Member(incarnation, event.hosts, since=at, feed=record.feeds[-1])
     pause = open_pause(record, at)
     pause.has_joins = True
+    # The incidents that took the replica out pay for its return, and show from where it has healed.
     keys = {incident.key for incident in record.incidents if is_down(incident, name)}
     pause.keys |= keys
     update_incidents(
@@ -71,38 +80,54 @@ def apply_join(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 def apply_quorum(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     """Record that the job continues from ``event.step``, which can be before or after its known step."""
     pause = open_pause(record, at)
-    before = record.step
+    known_step = record.step
     if record.first_step is None:
         record.first_step = event.step
-    record.step = max(before, event.step)
-    # A member that has not joined the new lighthouse by now was lost while no lighthouse was running.
-    for name, member in list(record.members.items()):
-        if name and member.feed != record.feeds[-1]:
-            add_unseen_failure(record, name, lost_hosts(record, name, member), at)
-    # A returning replica may still have steps that the job had rolled back, which are then not lost.
-    if not pause.needs_quorum:
-        before += regain_steps(record, before, event.step)
-    # Unless the job was already interrupted, a new quorum means a joining replica or a failed step.
-    if pause.needs_quorum or pause.is_takeover or pause.category == "stalls":
-        assign_time(pause, pause.category, at)
-    else:
-        assign_time(pause, "healing" if pause.has_joins else "repeated", at)
-    pause.category = "healing" if pause.has_joins else "restart"
+    record.step = max(known_step, event.step)  # the furthest step, at which the next call lists its failures
+    _drop_missing_members(record, at)
+    # A quorum can be ahead for two reasons. After a dropout, the last commits were not reported. Otherwise, a
+    # returning replica may still have steps that the job had rolled back, which are then not lost after all.
+    follows_dropout = pause.needs_quorum
+    regained = 0 if follows_dropout else regain_steps(record, known_step, event.step)
+    expected_step = known_step + regained
+
+    assign_time(pause, _category_before_quorum(pause), until=at)
+    pause.category = "healing" if pause.has_joins else "restart"  # for the time after the quorum
     pause.needs_quorum = False
-    pause.steps += max(0, event.step - before)
-    if event.step > before:
+
+    if event.step > expected_step:
+        pause.steps += event.step - expected_step  # the time of these steps was not lost
         _redate_lost_nodes(record, pause, event.step, at)
-    elif event.step < before:
-        roll_back(record, pause, before, before - event.step)
-        add_point(record.history, at, before)
+    elif event.step < expected_step:
+        roll_back(record, pause, reached=expected_step, steps=expected_step - event.step)
+        add_point(record.history, at, expected_step)
     record.step = event.step
     add_point(record.history, at, event.step)
 
 
-def _redate_lost_nodes(record: LaunchRecord, pause: Pause, step: int, at: float) -> None:
-    """Move the unobserved loss of a node to the time at which the job must have reached ``step``.
+def _drop_missing_members(record: LaunchRecord, at: float) -> None:
+    """Record the failure of each replica that has not joined the current lighthouse.
 
-    The job resumes at ``step``, so the lost writer had trained beyond its last record.
+    A feed lists a quorum's joins before the quorum, so such a replica was lost while no lighthouse ran.
+    """
+    for name, member in list(record.members.items()):
+        if name and member.feed != record.feeds[-1]:
+            add_unseen_failure(record, name, lost_hosts(record, name, member), at)
+
+
+def _category_before_quorum(pause: Pause) -> str:
+    # A dropout, a change of lighthouse or a stall has already set the category.
+    if pause.needs_quorum or pause.is_takeover or pause.category == "stalls":
+        return pause.category
+    # Otherwise, the quorum has formed for a joining replica, or because a step has failed.
+    return "healing" if pause.has_joins else "repeated"
+
+
+def _redate_lost_nodes(record: LaunchRecord, pause: Pause, step: int, at: float) -> None:
+    """Without replicas, move the inferred loss of a node to when the job must have reached ``step``.
+
+    If the lost node was the one that stored the record, its loss is dated at its last write, say at step 100.
+    A resume at step 103 shows that it lived for three more steps.
     """
     for index, known in enumerate(record.incidents):
         if known.key in pause.keys and known.cause_kind is EventCause.UNSEEN and not known.replica:

@@ -1,15 +1,17 @@
 """Divides a launch's time into productive and lost time, and charges the losses to its incidents.
 
-A *pause* runs from the last commit before an incident to the first commit after it, so it includes the time
-to detect the incident. Its events divide it into categories, such as detection and restart. When it is
-*settled*, all of it is lost, except for the pauses that the script has declared and the usual time of the
-steps that it committed.
+A *pause* runs from the last commit before an incident to the first commit after it. With steps of 1 s:
 
-A rollback also turns the time of the repeated steps from productive into lost time.
+    10    The last known commit. The totals cover the time up to here, ``record.accounted_at``.
+    15    A failure is detected. ``assign_time`` books 5 s of "detection", and moves ``pause.marked_at`` here.
+    16    A late heartbeat shows that one more step had committed before the failure: ``pause.steps`` is 1.
+    23    The next commit *settles* the pause, and books 8 s of "restart".
 
-The record's totals cover the time up to ``accounted_at``, and a pause's ``seconds`` the time up to its
-``marked_at``. Its ``keys`` are the incidents that pay for it. It ``needs_quorum`` from a replica's dropping
-out until the next quorum. ``record.attempt`` is set only in a job without replicas.
+The first and the last of these 13 s were useful steps. So the time from 11 to 22 is lost: 4 s of detection
+and 7 s of restart. They are charged to the incidents in ``pause.keys``.
+
+Time that the script has *declared* with ``pause_progress()``, such as for validation, is never lost. A
+rollback turns the time of the repeated steps from productive into lost time.
 """
 
 from __future__ import annotations
@@ -58,10 +60,11 @@ def apply_commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         return
     record.step = event.step
     add_point(record.history, at, event.step)
-    if pause is not None and pause.needs_quorum:  # the step preceded the failure, and its heartbeat was late
+    if pause is not None and pause.needs_quorum:
+        # No quorum has formed since the failure, so the step preceded it, and its heartbeat was late.
         pause.steps += steps
         return
-    # A commit's ``seconds`` is the running total of the pauses that the script has declared.
+    # A commit's ``seconds`` is the running total of the declared time.
     declared_s = max(0.0, event.seconds - record.declared_s)
     record.declared_s = event.seconds
     if pause is not None:
@@ -69,7 +72,8 @@ def apply_commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
         update_incidents(
             record,
             lambda incident: (
-                incident.back_s is None and (incident.kind == "stall" or incident.replica in record.members)
+                not incident.has_recovered
+                and (incident.kind == "stall" or incident.replica in record.members)
             ),
             lambda incident: replace(incident, back_s=max(0.0, at - incident.at), back_step=event.step),
         )
@@ -85,35 +89,42 @@ def apply_commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
 
 
 def settle(record: LaunchRecord, pause: Pause, last_steps_s: float, at: float) -> None:
-    """End a pause, which began with ``pause.steps`` and ended with ``last_steps_s`` of useful time."""
+    """End a pause, and add it to the totals. Afterward, ``pause.seconds`` holds only the lost time.
+
+    ``last_steps_s`` is the useful time at its end.
+    """
     record.pause = None
     if record.first_commit_at is None:  # starting up is not a loss
         return
     assign_time(pause, pause.category, at)
-    parts = pause.seconds
     total_s = sum(pause.seconds.values())
+    first_steps_s = pause.steps * record.step_s
     # The categories are in order of time, so take the first steps from the front and the last from the back.
-    deduct(parts, [*parts], pause.steps * record.step_s)
-    deduct(parts, [pause.category, *reversed(parts)], last_steps_s)
-    for category, seconds in parts.items():
+    deduct(pause.seconds, [*pause.seconds], first_steps_s)
+    deduct(pause.seconds, [pause.category, *reversed(pause.seconds)], last_steps_s)
+    lost_s = sum(pause.seconds.values())
+    for category, seconds in pause.seconds.items():
         _charge(record, pause.keys, category, seconds)
     if pause.keys:
-        began_at = pause.marked_at - max(0.0, total_s - pause.steps * record.step_s)
-        record.pauses = [*record.pauses, (began_at, began_at + sum(parts.values()))][-SPANS_MAX:]
-    _advance(record, total_s - sum(parts.values()), pause.marked_at)
-    if pause.is_takeover:
-        # Kept for ``blame_storage``, in case a launcher reports that the storage delayed the takeover.
+        lost_from = pause.marked_at - max(0.0, total_s - first_steps_s)
+        record.pauses = [*record.pauses, (lost_from, lost_from + lost_s)][-SPANS_MAX:]
+    _advance(record, useful_s=total_s - lost_s, at=pause.marked_at)
+    if pause.is_takeover:  # the lighthouse has changed, so ``blame_storage`` may yet need this pause
         record.takeover = pause
 
 
 def end_of_loss(record: LaunchRecord, pause: Pause, at: float) -> float:
     """Return until when a pause that no commit has ended counts as lost."""
+    no_further_loss = pause.marked_at
     if any(incident.key in pause.keys and incident.kind != "departure" for incident in record.incidents):
         # Replicas finish without the one that has failed, whereas one world has to restart first.
-        return at if record.outcome != "finished" or record.attempt else pause.marked_at
-    # After a departure, waiting for a node is lost, but shutting down is not.
-    until = record.waited_until if record.outcome in ("stopped", "finished") else at
-    return until if pause.keys and until - pause.marked_at > STOP_SPREAD_S else pause.marked_at
+        has_replicas = not record.attempt
+        return no_further_loss if has_replicas and record.outcome == "finished" else at
+    # After a departure, waiting for a node is lost, but shutting down is not. ``waited_until`` is when a stop
+    # signal ended such a wait, or else 0.
+    wait_end = record.waited_until if record.outcome in ("stopped", "finished") else at
+    has_waited = wait_end - pause.marked_at > STOP_SPREAD_S
+    return wait_end if pause.keys and has_waited else no_further_loss
 
 
 def roll_back(record: LaunchRecord, pause: Pause, reached: int, steps: int) -> None:
@@ -138,11 +149,16 @@ def regain_steps(record: LaunchRecord, before: int, step: int) -> int:
 
 
 def blame_storage(record: LaunchRecord, pause: Pause, problem: str, outage_s: float) -> None:
-    """Turn the part of a finished pause that the storage caused into a stall."""
+    """Turn the part of a finished pause that the storage caused into a stall.
+
+    To replace a lost lighthouse, a node must write a lease in the checkpoint directory. While that fails, the
+    job waits through no fault of the lost node.
+    """
     parts = dict(pause.seconds)
     total_s = sum(pause.seconds.values())
     if (stalled_s := min(outage_s, total_s)) < OUTAGE_S_MIN:  # training continued without a lighthouse
         return
+    # The outage has only a length, and no category. Take it from the largest ones first.
     deduct(parts, sorted(parts, key=parts.__getitem__, reverse=True), stalled_s)
     for category, seconds in parts.items():
         _charge(record, pause.keys, category, seconds - pause.seconds[category])

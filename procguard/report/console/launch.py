@@ -1,7 +1,14 @@
 """Logs a launch from its first line to its last, and passes its events to the job's record.
 
 The launcher calls ``open`` for the first line, ``add`` for each event of its workers, ``finish_report``, and
-``close`` for the last line. Meanwhile, it sets the public attributes, from which that line is composed.
+``close`` for the last line. Meanwhile, it sets the public attributes, from which that line is composed:
+
+    Finished at step 500 in 50.0 s. 1 failure, 91.0 % goodput. Report: run/report.html
+    Stopped at step 300 after 30.0 s. No failures, 99.0 % goodput. Received SIGTERM on node-0. Report: ...
+    This node left the job at step 300 after 30.0 s. Received SIGTERM on node-1.
+
+Only one node, the *writer*, stores the record. When the whole job ends, the others read it, so that all print
+the same figures. Their summary then ``is_stored``. Otherwise, it has only what this node has seen.
 """
 
 from __future__ import annotations
@@ -45,31 +52,37 @@ class LaunchConsole:
     ) -> None:
         self.errors = Errors()
         self._lines = WorkerLines(self.errors)
+
+        # The launcher sets these as it joins its job.
         self.recorder: Recorder | None = None
         self.lighthouse: Contact | None = None
         """Set before ``recorder``, if the job has one."""
-        # ``Publisher`` sets this, to post the job's end. It may be called twice, and only the first call
-        # counts.
+        self.has_peers = False
+        """Whether the job can have other nodes."""
+
+        # These are for ``Publisher``, which runs the dashboard and the webhook.
         self.on_report_finished: Callable[[Recorder | None, Outcome], None] = lambda recorder, outcome: None
+        """Posts the job's end. It may be called twice, and only the first call counts."""
         self.idle_s = 0.0
-        """How long the workers have made no progress, which ``Publisher`` reads."""
+        """How long the workers have made no progress."""
         self.is_pausing = False
         """Whether the job has its nodes, and waits before it restarts the workers."""
+        self.start_error = ""
+        """Why the rendezvous has failed."""
+
+        # The launcher sets these as it exits.
         self.is_stopped = False
         """Whether the job or this node was stopped on request."""
         self.has_left = False
         """Whether this node is exiting on its own, so that the job may continue."""
-        self.has_peers = False
-        """Whether the job can have other nodes."""
-        self.start_error = ""
-        """Why the rendezvous has failed."""
         self.step = 0
         self.failures = 0
         self.relaunch_step: int | None = None
         """The step that a relaunch resumes from, if this node's newest snapshot was not saved."""
         self.saved_step: int | None = None
-        """That step if the snapshot was saved. Workers that were killed may have trained beyond it."""
+        """The step of the newest snapshot, if that was saved. Killed workers may have trained beyond it."""
         self.closing_remarks: list[str] = []
+
         self._warnings: dict[str, str] = {}
         self._is_command = is_command
         self._relay = relay
@@ -155,11 +168,7 @@ class LaunchConsole:
         self.on_report_finished(recorder, self._outcome(exit_code))
 
     def close(self, exit_code: int) -> None:
-        """Log the last line, if there was a first one.
-
-        The *writer* is the node that stores the job's record. If the summary ``is_stored``, it has the
-        figures of that record, and otherwise only those that this node has seen.
-        """
+        """Log the last line, if there was a first one."""
         self.on_report_finished(self.recorder, self._outcome(exit_code))
         if self._opened_at is None:
             return
@@ -167,13 +176,12 @@ class LaunchConsole:
         outcome = self._outcome(exit_code)
         step = summary.step if summary else self.step
         duration_s = time.monotonic() - self._opened_at
-        remarks = [*self.closing_remarks, f"Exit code {exit_code}" if outcome == "failed" else ""]
-        # The record has what a former spare has missed, and what is newer than an excluded node's warnings.
-        warnings = self._warnings | dict(summary.warnings if summary else ())
-        remarks += [warnings[topic] for topic in sorted(warnings)]
+        remarks = self._general_remarks(exit_code)
         has_left = self.has_left and outcome != "finished"
-        # The writer adds the figures so far, because all other nodes may be leaving as well.
-        if has_left and not (outcome == "stopped" and summary and summary.is_stored):
+        # A node that leaves does not know how the job ends, and prints no figures. A stopped writer prints
+        # them, because the scheduler may be stopping all other nodes as well.
+        is_stopped_writer = outcome == "stopped" and summary is not None and summary.is_stored
+        if has_left and not is_stopped_writer:
             log_lines([leaving_line(step, duration_s, *remarks, is_error=outcome == "failed")])
             return
         failures = summary.failures if summary else 0
@@ -183,21 +191,33 @@ class LaunchConsole:
             duration_s = summary.duration_s
         else:
             failures = max(failures, self.failures)
-        if summary and (steps := summary.repeated_steps) is not None:
-            repeats = f", which went back by at least {counted(steps, 'step')}" if steps else ""
-            remarks.insert(0, f"These figures cover only this launch{repeats}")
+        remarks = [self._unsaved_remark(outcome, has_left=has_left), self._relaunch_remark(), *remarks]
         if summary and summary.steps_regained:
             remarks.append(f"Returning replicas restored {counted(summary.steps_regained, 'lost step')}")
-        if summary and summary.steps_unsaved:
-            remarks.insert(
-                0, f"Training had reached step {step + summary.steps_unsaved}, which was not saved"
-            )
-        elif outcome != "failed" and self.relaunch_step is not None and not has_left:
-            remarks.insert(
-                0, f"The last step was not saved: a relaunch resumes from step {self.relaunch_step}"
-            )
         verb = LEFT if has_left else outcome.capitalize()
         log_lines([last_line(verb, step, duration_s, failures, goodput, report, *remarks)])
+
+    def _general_remarks(self, exit_code: int) -> list[str]:
+        exit_remark = f"Exit code {exit_code}" if self._outcome(exit_code) == "failed" else ""
+        # The record's warnings take precedence. This node's own are incomplete if it began as a spare, and
+        # outdated if it was excluded from training.
+        warnings = self._warnings | dict(self._summary.warnings if self._summary else ())
+        return [*self.closing_remarks, exit_remark, *(warnings[topic] for topic in sorted(warnings))]
+
+    def _unsaved_remark(self, outcome: Outcome, *, has_left: bool) -> str:
+        summary = self._summary
+        if summary and summary.steps_unsaved:
+            return f"Training had reached step {summary.step + summary.steps_unsaved}, which was not saved"
+        if outcome != "failed" and self.relaunch_step is not None and not has_left:
+            return f"The last step was not saved: a relaunch resumes from step {self.relaunch_step}"
+        return ""
+
+    def _relaunch_remark(self) -> str:
+        steps = self._summary.repeated_steps if self._summary else None
+        if steps is None:  # no earlier launch is known, so the figures cover the whole job
+            return ""
+        repeats = f", which went back by at least {counted(steps, 'step')}" if steps else ""
+        return f"These figures cover only this launch{repeats}"
 
     def _outcome(self, exit_code: int) -> Literal["finished", "stopped", "failed"]:
         if exit_code == DONE:
@@ -208,8 +228,8 @@ class LaunchConsole:
 def _record(recorder: Recorder, event: GroupEvent | None) -> None:
     """Pass an event of a job without replicas to the record, in which that job is the replica "".
 
-    ``UNSEEN`` marks a lost node. A ``FAILURE_ORIGIN`` replaces the cause of the last incident instead of
-    adding one. ``RANK_TERMINATED`` allows ``excuse_termination`` to turn the failure into a departure.
+    ``recorder.ended`` takes the incident that has ended an attempt. ``UNSEEN`` marks a lost node, and
+    ``RANK_TERMINATED`` allows ``excuse_termination`` to turn the failure into a departure.
     """
     match event:
         case Started():
@@ -222,16 +242,18 @@ def _record(recorder: Recorder, event: GroupEvent | None) -> None:
             )
         case Stepped():
             recorder.stepped(event.step, event.idle_s, event.first_step)
+        # A worker has failed, a host has left, or a warm restart is repeated with new processes. Any other
+        # interruption, such as for a joining node, is recorded with the next start.
         case Interrupted() if event.is_failure or event.hosts or event.is_cold_retry:
             kind = EventKind.FAILURE if event.is_failure else EventKind.DEPARTURE
             cause = EventCause.RANK_TERMINATED if event.was_terminated else EventCause.OTHER
             cause = EventCause.UNSEEN if event.is_node_lost else cause
             ending = described(kind, "", event.hosts, event.text)
             recorder.ended(ending._replace(seconds=event.undetected_s, cause=cause))
-        case Lost() if event.is_cause:
+        case Lost() if event.is_cause:  # a lost node explains the last incident, and replaces its cause
             origin = described(EventKind.FAILURE_ORIGIN, "", event.hosts, event.text)
             recorder.ended(origin._replace(cause=EventCause.UNSEEN))
-        case Lost():
+        case Lost():  # a node was lost in addition
             loss = described(EventKind.FAILURE, "", event.hosts, event.text)
             recorder.ended(loss._replace(cause=EventCause.UNSEEN))
         case Diagnosed() if event.text:

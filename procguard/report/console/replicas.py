@@ -1,64 +1,44 @@
-"""The lines of a job with ``--replicas``. No I/O.
+"""Decides when the console of a job with ``--replicas`` prints a failure or a recovery. No I/O.
 
-A failure can have two sources. The lighthouse records an ``Incident`` for any replica that had joined the
-job. The agent of a replica on this node knows the root cause, and also sees failures before the replica
-joins. The first report waits briefly for the second, so that they become one line.
+A failure has up to two sources. The lighthouse records an ``Incident``, which shows the effect on the job.
+The replica's agent, if it is on this node, knows the root cause. Whichever reports first opens a ``Draft``,
+which is *held* for up to 2 s, so that both become one line. ``GroupConsole`` calls:
 
-``GroupConsole`` passes the agents' events to ``on_event``, and the incidents to ``step``. An incident's
-``back_s`` is None until the job has recovered. A *deliberate error* is one that ProcGuard has raised.
-``Errors`` prints it once, and ``shorten`` removes its message from later lines.
+    on_event(Interrupted)     Opens a draft for replica 1.
+    on_event(Diagnosed)       Adds the root cause.
+    step([incident])          Completes it: "step 257: replica 1 (node-3) failed: rank 0 raised KeyError.
+                              Training continues on 3 of 4 replicas."
+    step([incident])          Later, once it has recovered: "step 300: replica 1 is back after 9.0 s. ..."
 
-An agent's events for one failure arrive in this order: ``Raised`` if the error is deliberate,
-``Interrupted``, possibly ``Diagnosed`` with the root cause, and ``Started`` if the replica restarts.
+A replica can fail again before both sources have reported, so reports pair up in order. A report that comes
+too late joins the printed draft, and so gets no second line.
+
+A *deliberate error*, such as a usage error, is one that ProcGuard raises. It arrives as ``Raised`` before
+``Interrupted``, and is printed immediately. If it stops the job, the failures that it causes get no lines.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
 from math import inf
 
 from msgspec.structs import replace
 
 from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Raised, Started
-from procguard.report.console.wording import Errors, Line, counted, event_line, on_hosts, predicate
+from procguard.report.console.replica_wording import (
+    NOT_RESTARTED,
+    RESTARTING,
+    Draft,
+    ReplicaWording,
+    can_train,
+    recovery_line,
+)
+from procguard.report.console.wording import Errors, Line
 from procguard.report.record import INCIDENTS_MAX, Incident
-from procguard.system.text import format_duration, join_names
 from procguard.wire.feed_messages import EventCause
 
 SECOND_SOURCE_WAIT_S = 2.0
-_RESTARTING = "Restarting it"
-_DIVERGENCE_HINT = "If part of the state is specific to each replica, list its keys in may_differ"
-
-
-@dataclass
-class _Entry:
-    """One line that is due at ``print_at``, or earlier once both sources have reported.
-
-    ``incident`` is the lighthouse's report, and ``local`` is the agent's. ``sequel`` states whether the
-    replica restarts. ``has_error_line`` means that an error that ProcGuard raised has been printed for it.
-    """
-
-    replica: str
-    print_at: float
-    incident: Incident | None = None
-    local: Interrupted | None = None
-    root_cause: str = ""
-    sequel: str = ""
-    is_printed: bool = False
-    has_error_line: bool = False
-
-    @property
-    def was_before_joining(self) -> bool:
-        """Whether this is a printed failure without a step, which no later incident may be paired with."""
-        return self.is_printed and self.local is not None and self.local.step is None
-
-    @property
-    def is_complete(self) -> bool:
-        if self.has_error_line:  # the other replicas may be about to fail with the same error
-            return False
-        return bool(self.incident and self.local and not self.local.awaits_diagnosis)
 
 
 class ReplicaLines:
@@ -68,219 +48,221 @@ class ReplicaLines:
     """
 
     def __init__(self, own: Collection[str], host: str, errors: Errors) -> None:
-        self._own = own
-        self._host = host
-        self._errors = errors
         self.failures = 0
         """The failures on this node, including those that the lighthouse has not seen."""
-        self._latest: dict[str, _Entry] = {}
-        """Each replica's last entry, until the replica is back."""
-        self._held: list[_Entry] = []
-        """The entries that are not printed yet, oldest first."""
+        self._own = own
+        self._errors = errors
+        self._wording = ReplicaWording(host, errors)
+        self._held: list[Draft] = []
+        """The drafts that are not printed yet, oldest first."""
+        self._latest: dict[str, Draft] = {}
+        """Each replica's last draft, printed or not, until the replica is back."""
         self._printed_starts: deque[tuple[str, str]] = deque(maxlen=INCIDENTS_MAX)
         """The replica and text of each printed failed start that the lighthouse has yet to echo."""
-        self._divergence_hint = _DIVERGENCE_HINT
-        self._seen: set[str] = set()
-        """The keys of all known incidents. ``_ended`` has those from which the job has recovered."""
-        self._ended: set[str] = set()
-        self._raised: set[str] = set()
-        """The replicas whose current attempt has raised a deliberate error."""
-        self._is_error_current = False
-        """Whether no line since the last deliberate error has stated that training continues."""
+        self._seen_keys: set[str] = set()
+        self._recovered_keys: set[str] = set()
+        self._raising_replicas: set[str] = set()
+        """This node's replicas whose current attempt has raised a deliberate error."""
+        self._may_error_stop_job = False
+        """Set by a deliberate error, until a line states that training continues."""
+
+    # --- the agents' reports
 
     def on_event(self, replica: str, event: GroupEvent, now: float) -> list[Line]:
-        """Add an agent's event to the replica's entry, and return the lines that need not wait."""
-        entry = self._latest.get(replica)
-        if isinstance(event, Diagnosed):
-            entry = next((held for held in reversed(self._held_failures(replica)) if held.local), entry)
+        """Add an agent's event to the replica's draft, and return the lines that need not wait."""
         match event:
             case Raised():
-                self._raised.add(replica)
-                self._is_error_current = True
+                self._raising_replicas.add(replica)
+                self._may_error_stop_job = True
                 return self._errors.add(event)
-            case Started():
-                self._raised.discard(replica)
-                if entry and entry.local:
-                    entry.sequel = _RESTARTING
             case Interrupted():
-                entry = next((held for held in self._held_failures(replica) if not held.local), entry)
-                if entry is None or entry.local is not None:
-                    entry = self._open(replica, now + SECOND_SOURCE_WAIT_S)
-                entry.local = event
-                entry.has_error_line = replica in self._raised
-                return self._explain(entry, event.text if event.is_hang else "")
-            case Diagnosed() if entry and entry.local and entry.local.awaits_diagnosis:
-                entry.local = entry.local._replace(awaits_diagnosis=False)
-                return self._explain(entry, event.text)
+                draft = self._draft_for_agent_report(replica, now)
+                draft.agent_report = event
+                draft.follows_error_line = replica in self._raising_replicas
+                return self._set_root_cause(draft, event.text if event.is_hang else "")
+            case Diagnosed():
+                return self._add_diagnosis(replica, event.text)
+            case Started():
+                self._raising_replicas.discard(replica)
+                if (latest := self._latest.get(replica)) and latest.agent_report:
+                    latest.sequel = RESTARTING
+        return []
+
+    def _draft_for_agent_report(self, replica: str, now: float) -> Draft:
+        """Return the oldest draft that lacks the agent's report, or else a new one."""
+        for draft in [*self._held_failures(replica), self._latest.get(replica)]:
+            if draft is not None and draft.agent_report is None:
+                return draft
+        return self._open(replica, print_at=now + SECOND_SOURCE_WAIT_S)
+
+    def _add_diagnosis(self, replica: str, root_cause: str) -> list[Line]:
+        """Add the root cause to the failure that the agent has reported last."""
+        reported = [held for held in self._held_failures(replica) if held.agent_report]
+        draft = reported[-1] if reported else self._latest.get(replica)
+        if not (draft and draft.agent_report and draft.agent_report.awaits_diagnosis):
+            return []
+        draft.agent_report = draft.agent_report._replace(awaits_diagnosis=False)
+        return self._set_root_cause(draft, root_cause)
+
+    def _set_root_cause(self, draft: Draft, root_cause: str) -> list[Line]:
+        """Record the root cause. It needs its own line only if the failure's line is already printed."""
+        draft.root_cause = root_cause
+        if root_cause and draft.is_printed and not draft.follows_error_line:
+            return [self._wording.root_cause_line(draft)]
         return []
 
     def on_abandoned(self, replica: str, how: str) -> list[Line]:
         """Record that a replica is not restarted. ``how`` is, for example, "was stopped on request"."""
-        entry = self._latest.get(replica)
-        if entry and not entry.is_printed:
-            entry.sequel = "It is not restarted"
-        elif replica not in self._raised:
-            subject = on_hosts(f"replica {replica}", [self._host])
-            return [event_line(None, f"{subject} {how} and is not restarted")]
+        draft = self._latest.get(replica)
+        if draft and not draft.is_printed:
+            draft.sequel = NOT_RESTARTED
+        elif replica not in self._raising_replicas:
+            return [self._wording.abandoned_line(replica, how)]
         return []
 
+    # --- the lighthouse's incidents
+
     def step(self, incidents: Collection[Incident], now: float, *, is_ending: bool = False) -> list[Line]:
-        """Return the lines that are due, given all incidents so far, oldest first."""
-        lines: list[Line] = []
-        recovered: dict[tuple[bool, str, int | None], Incident] = {}
+        """Advance to ``now``, and return the lines that are due, given all incidents so far, oldest first.
+
+        Call this periodically, and with ``is_ending`` before the launcher's last line.
+        """
         for incident in incidents:
-            if incident.key not in self._seen:
-                self._seen.add(incident.key)
-                self._add(incident, now)
-            for entry in self._held:
-                if entry.incident and entry.incident.key == incident.key:
-                    entry.incident = incident
-                elif entry.incident and incident.step == entry.incident.step and incident.back_s is None:
-                    # Lines can be late, and must not count a replica that has failed since.
-                    remaining = min(entry.incident.remaining, incident.remaining)
-                    entry.incident = replace(entry.incident, remaining=remaining)
-            if incident.back_s is not None and incident.key not in self._ended:
-                self._ended.add(incident.key)
-                # A replica that failed again while it was recovering comes back only once.
-                key = incident.kind == "stall", incident.replica, incident.back_step
-                # A stall is *superseded* if its replica then dropped out, which has its own recovery line.
-                if not incident.is_superseded:
-                    recovered.setdefault(key, incident)
+            if incident.key not in self._seen_keys:
+                self._seen_keys.add(incident.key)
+                self._add_incident(incident, now)
+            self._refresh_held(incident)
+        recovered = self._take_recoveries(incidents)
         # A failure's line must precede that of its recovery, so stop waiting.
-        lines += self._release(inf if is_ending or recovered else now, is_ending)
-        for incident in recovered.values():
-            lines.append(_recovery_line(incident))
-            self._errors.forget()
-            self._is_error_current = False
-            last = self._latest.get(incident.replica)
-            if last and incident.kind != "stall" and (not last.incident or last.incident.key in self._ended):
-                del self._latest[incident.replica]
-        keys = {incident.key for incident in incidents}
-        if len(self._seen) > 2 * INCIDENTS_MAX:  # the record has dropped the others
-            self._seen &= keys
-            self._ended &= keys
+        lines = list(self._release(inf if is_ending or recovered else now, is_ending=is_ending))
+        for incident in recovered:
+            lines.append(recovery_line(incident))
+            self._forget_failure(incident)
+        if len(self._seen_keys) > 2 * INCIDENTS_MAX:  # forget the incidents that the record has dropped
+            keys = {incident.key for incident in incidents}
+            self._seen_keys &= keys
+            self._recovered_keys &= keys
         return lines
 
-    def _held_failures(self, replica: str) -> list[_Entry]:
-        """Return the replica's failures whose lines are not printed yet, oldest first.
+    def _add_incident(self, incident: Incident, now: float) -> None:
+        if incident.kind in ("stall", "divergence"):  # no agent reports these
+            self._held.append(Draft(incident.replica, print_at=now, incident=incident))
+        elif (echo := (incident.replica, incident.cause)) in self._printed_starts:
+            # A launcher reports a failed start to the lighthouse, from which it comes back as an incident.
+            self._printed_starts.remove(echo)
+        else:
+            self._draft_for_incident(incident, now).incident = incident
 
-        A replica can fail again before both sources have reported, so reports pair up in order.
-        """
+    def _draft_for_incident(self, incident: Incident, now: float) -> Draft:
+        """Return the oldest draft that lacks an incident, or else a new one."""
+        replica = incident.replica
+        for draft in self._held_failures(replica):
+            if draft.incident is None:
+                return draft
+        latest = self._latest.get(replica)
+        # The incident of a printed failed start would be its echo, so this one is about a later failure.
+        if latest and latest.incident is None and not (latest.is_printed and _is_failed_start(latest)):
+            return latest
+        # Another node's exception is followed by its diagnosis, and often by the same exception here.
+        has_exited = incident.cause_kind is EventCause.EXIT_CODE
+        expects_more = replica in self._own or has_exited or self._quotes_error(incident)
+        return self._open(replica, print_at=now + SECOND_SOURCE_WAIT_S if expects_more else now)
+
+    def _refresh_held(self, incident: Incident) -> None:
+        for draft in self._held:
+            if draft.incident is None:
+                continue
+            if draft.incident.key == incident.key:  # it may have gained a root cause
+                draft.incident = incident
+            elif draft.incident.step == incident.step and not incident.has_recovered:
+                # "Training continues on 3 of 4 replicas" must not count one that has failed since.
+                remaining = min(draft.incident.remaining, incident.remaining)
+                draft.incident = replace(draft.incident, remaining=remaining)
+
+    def _take_recoveries(self, incidents: Collection[Incident]) -> list[Incident]:
+        """Return the incidents that have recovered since the last call, and that need a line for it."""
+        recoveries: dict[tuple[bool, str, int | None], Incident] = {}
+        for incident in incidents:
+            if incident.has_recovered and incident.key not in self._recovered_keys:
+                self._recovered_keys.add(incident.key)
+                # A stall is *superseded* if its replica then dropped out, which has its own recovery line.
+                if not incident.is_superseded:
+                    # A replica that failed again while it was recovering comes back only once.
+                    recovery = incident.kind == "stall", incident.replica, incident.back_step
+                    recoveries.setdefault(recovery, incident)
+        return list(recoveries.values())
+
+    def _forget_failure(self, recovered: Incident) -> None:
+        """Treat the next error or report as a new failure, unless the replica has already failed again."""
+        self._errors.forget()
+        self._may_error_stop_job = False
+        latest = self._latest.get(recovered.replica)
+        if latest is None or recovered.kind == "stall":
+            return
+        if latest.incident is None or latest.incident.key in self._recovered_keys:
+            del self._latest[recovered.replica]
+
+    # --- holding and printing drafts
+
+    def _open(self, replica: str, print_at: float) -> Draft:
+        draft = Draft(replica, print_at)
+        self._latest[replica] = draft
+        self._held.append(draft)
+        return draft
+
+    def _held_failures(self, replica: str) -> list[Draft]:
         own = (held for held in self._held if held.replica == replica)
         return [held for held in own if not held.incident or held.incident.kind == "failure"]
 
-    def _open(self, replica: str, print_at: float) -> _Entry:
-        entry = _Entry(replica, print_at)
-        self._latest[replica] = entry
-        self._held.append(entry)
-        return entry
-
-    def _add(self, incident: Incident, now: float) -> None:
-        """Pair a new incident with the agent's report of the same failure, or open an entry for it."""
-        if incident.kind in ("stall", "divergence"):
-            self._held.append(_Entry(incident.replica, now, incident))
-            return
-        # A launcher reports a failed start to the lighthouse, from which it comes back as an incident.
-        if (echo := (incident.replica, incident.cause)) in self._printed_starts:
-            self._printed_starts.remove(echo)
-            return
-        unmatched = (held for held in self._held_failures(incident.replica) if not held.incident)
-        entry = next(unmatched, self._latest.get(incident.replica))
-        if entry is None or entry.incident is not None or entry.was_before_joining:
-            # Another node's exception is followed by its diagnosis, and often by the same exception here.
-            has_exited = incident.cause_kind is EventCause.EXIT_CODE
-            waits = incident.replica in self._own or has_exited or self._repeats_error(incident)
-            entry = self._open(incident.replica, now + SECOND_SOURCE_WAIT_S if waits else now)
-        entry.incident = incident
-
-    def _repeats_error(self, incident: Incident | None) -> bool:
-        """Return whether the incident only quotes the deliberate error that has just been printed."""
-        texts = (incident.cause, incident.root_cause) if incident and self._is_error_current else ()
-        return any(self._errors.shorten(text) != text for text in texts)
-
-    def _explain(self, entry: _Entry, root_cause: str) -> list[Line]:
-        """Record the root cause. It needs its own line only if the failure's line is already printed."""
-        entry.root_cause = root_cause
-        if entry.has_error_line or not (root_cause and entry.is_printed):
-            return []
-        return [
-            event_line(None, f"Root cause in replica {entry.replica}: {self._errors.shorten(root_cause)}")
-        ]
-
-    def _release(self, now: float, is_ending: bool) -> Iterator[Line]:
-        """Yield the lines of the held entries that are complete or due, in order."""
-        while self._held and (self._held[0].is_complete or now >= self._held[0].print_at):
-            entry = self._held.pop(0)
-            entry.is_printed = True
-            if entry.local and entry.was_before_joining and not entry.incident:
-                self._printed_starts.append((entry.replica, entry.local.text))
-            is_departure = entry.incident is not None and entry.incident.kind == "departure"
-            # The lighthouse sees a departure when an agent terminates its hung workers.
-            has_failed = entry.local is not None and entry.local.is_failure
-            if is_ending and is_departure and not has_failed:
-                continue  # the last line states the stop
-            # A worker that died of SIGTERM as part of a departure does not count as a failure.
-            was_terminated = entry.local is not None and entry.local.was_terminated
-            if has_failed and not (is_departure and was_terminated):
+    def _release(self, now: float, *, is_ending: bool) -> Iterator[Line]:
+        """Yield the lines of the held drafts that are complete or due, in order."""
+        while self._held and (_is_complete(self._held[0]) or now >= self._held[0].print_at):
+            draft = self._held.pop(0)
+            draft.is_printed = True
+            if draft.agent_report and _is_failed_start(draft) and not draft.incident:
+                self._printed_starts.append((draft.replica, draft.agent_report.text))
+            if _counts_as_failure(draft):
                 self.failures += 1
-            continues = bool(entry.incident and _can_train(entry.incident) and not is_ending)
-            # The line of an error that ends the job needs no second line per replica.
-            has_raised = entry.has_error_line or entry.replica in self._raised
-            if continues or not (has_raised or self._repeats_error(entry.incident)):
-                if continues:
-                    self._is_error_current = False
-                yield self._failure_line(entry, is_ending)
+            if is_ending and _is_departure(draft) and not _has_agent_seen_failure(draft):
+                continue  # the last line states the stop
+            if draft.incident and can_train(draft.incident) and not is_ending:
+                self._may_error_stop_job = False
+            elif self._is_explained_by_error(draft):
+                continue
+            yield self._wording.failure_line(draft, is_ending=is_ending)
 
-    def _failure_line(self, entry: _Entry, is_ending: bool) -> Line:
-        incident = entry.incident
-        name = f"replica {entry.replica}"
-        if incident is None:
-            assert entry.local is not None
-            cause = self._errors.shorten(entry.root_cause or entry.local.text)
-            verb = "failed" if entry.local.is_failure else "was interrupted"
-            return event_line(
-                entry.local.step, f"{on_hosts(name, [self._host])} {verb}: {cause}", entry.sequel
-            )
-        subject = on_hosts(name, incident.hosts)
-        if incident.kind == "stall":
-            culprit = f" by {subject}" if incident.replica else ""
-            return event_line(incident.step, f"training is stalled{culprit}: {incident.cause}")
-        if incident.kind == "divergence":
-            subject = subject if incident.replica else "the replicas"
-            hint, self._divergence_hint = self._divergence_hint, ""
-            return event_line(incident.step, f"{subject} {incident.cause}", hint)
-        root_cause = entry.root_cause or ("" if entry.local else incident.root_cause)
-        # A diagnosis that only restates how the process exited adds nothing to the incident's cause.
-        repeats_exit = root_cause.endswith(f" failed: {incident.cause.partition(' (')[0]}")
-        if root_cause and not repeats_exit:
-            what = f"failed: {root_cause}"
-        else:
-            what = (
-                f"was excluded: {incident.cause}"
-                if incident.kind == "exclusion"
-                else predicate(incident.cause)
-            )
-        effect = "" if is_ending else "Training waits for a replica"
-        if _can_train(incident) and not is_ending:
-            effect = f"Training continues on {incident.remaining} of {incident.replicas} replicas"
-        elif incident.remaining and not is_ending:
-            effect = f"Training waits, because it needs {incident.min_replicas} replicas"
-        sequel = entry.sequel if entry.sequel != _RESTARTING else ""
-        return event_line(incident.step, f"{subject} {self._errors.shorten(what)}", sequel, effect)
+    def _is_explained_by_error(self, draft: Draft) -> bool:
+        return (
+            draft.follows_error_line  # the agent has reported the error, and then the failure
+            or draft.replica in self._raising_replicas  # so far, it has reported only the error
+            or self._quotes_error(draft.incident)  # another node's replica has raised the same error
+        )
+
+    def _quotes_error(self, incident: Incident | None) -> bool:
+        if incident is None or not self._may_error_stop_job:
+            return False
+        return self._errors.is_quoted_in(incident.cause) or self._errors.is_quoted_in(incident.root_cause)
 
 
-def _can_train(incident: Incident) -> bool:
-    return incident.remaining >= (incident.min_replicas or 1)
+def _is_complete(draft: Draft) -> bool:
+    if draft.follows_error_line:  # wait, because the other replicas may be about to raise the same error
+        return False
+    return bool(draft.incident and draft.agent_report and not draft.agent_report.awaits_diagnosis)
 
 
-def _recovery_line(incident: Incident) -> Line:
-    after = format_duration(incident.back_s or 0.0)
-    if incident.kind == "stall":
-        return event_line(incident.back_step, f"training continues after a stall of {after}")
-    source = f", healed from replica {incident.healed_from}" if incident.healed_from else ""
-    where = f" on {join_names(incident.moved_to)}" if incident.moved_to else ""
-    lost = incident.steps_lost
-    cost = f"{counted(lost, 'step') if lost else 'No steps'} {'was' if lost == 1 else 'were'} lost"
-    return event_line(
-        incident.back_step, f"replica {incident.replica} is back{where} after {after}{source}", cost
-    )
+def _is_failed_start(draft: Draft) -> bool:
+    return draft.agent_report is not None and draft.agent_report.step is None
+
+
+def _is_departure(draft: Draft) -> bool:
+    """Return whether the lighthouse saw a graceful exit, as it also does if hung workers are terminated."""
+    return draft.incident is not None and draft.incident.kind == "departure"
+
+
+def _has_agent_seen_failure(draft: Draft) -> bool:
+    return draft.agent_report is not None and draft.agent_report.is_failure
+
+
+def _counts_as_failure(draft: Draft) -> bool:
+    died_of_sigterm = draft.agent_report is not None and draft.agent_report.was_terminated
+    return _has_agent_seen_failure(draft) and not (died_of_sigterm and _is_departure(draft))

@@ -91,7 +91,7 @@ class Errors:
         self._messages.append(first)
         # Ranks put their own numbers into the same message.
         key = error.kind, error.place, re.sub(r"\d+", "", error.message)
-        if key in self._printed or self.shorten(first) != first:  # a consequence quotes its cause
+        if key in self._printed or self.is_quoted_in(first):  # a consequence quotes its cause
             return []
         self._printed.add(key)
         where = f" at {error.place}" if error.place else ""
@@ -102,6 +102,10 @@ class Errors:
     def has_printed(self, error: str) -> bool:
         """Return whether the message of ``error``, which has the form "Type: message", was printed."""
         return error.partition(": ")[2].partition("\n")[0] in filter(None, self._messages)
+
+    def is_quoted_in(self, text: str) -> bool:
+        """Return whether ``text`` contains a message that was printed."""
+        return self.shorten(text) != text
 
     def forget(self) -> None:
         """Allow all errors to be printed again. After a recovery, the same error is a new event."""

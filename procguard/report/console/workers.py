@@ -1,7 +1,17 @@
 """The lines of a job in which all workers restart after a failure, as with torchrun. No I/O.
 
-A failure, its diagnosis and the restart are separate events. The failure is held back briefly, so that one
-line can state all three. Another line follows once training has passed the interrupted step.
+A failure, its diagnosis and the restart are separate events. The failure is held back for up to 2 s, so that
+one line can state all three:
+
+    Interrupted     A rank has exited at step 257.
+    Diagnosed       The root cause replaces that text.
+    Started         "step 257: rank 1 raised KeyError. Starting restart 1 of 3."
+    Stepped(258)    "step 258: training has caught up after 4.0 s."
+
+A diagnosis that comes after the line gets its own: "Cause of the restart: rank 1 raised KeyError."
+
+``Lost`` follows ``Interrupted`` if a node turns out to be gone. ``Raised`` is an error that ProcGuard has
+raised on purpose, which is printed immediately.
 """
 
 from __future__ import annotations
@@ -20,7 +30,7 @@ DIAGNOSIS_WAIT_S = 2.0
 
 class _Setback(NamedTuple):
     step: int
-    earlier_loss_s: float
+    earlier_lost_s: float
 
 
 class WorkerLines:
@@ -38,11 +48,11 @@ class WorkerLines:
         self._owes_cause = False
         """Whether a failure's line lacks its diagnosis, which then gets a line of its own."""
         self._setback: _Setback | None = None
-        """The earliest interrupted step that training has not passed again, and the loss before it."""
+        """The earliest interrupted step that training has not passed again, and the time lost before it."""
         self._is_running = False
 
     def step(self, event: GroupEvent | None, now: float, lost_s: float = 0.0) -> list[Line]:
-        """Return the lines to print, given the job's lost time so far. Pass None periodically."""
+        """Handle an event, or periodically None, and return the due lines. ``lost_s`` is the job's total."""
         lines = list(self._apply(event, now, lost_s))
         is_complete = self._restart_text and not (self._pending and self._pending.awaits_diagnosis)
         return lines + self.flush() if is_complete or now >= self._print_at else lines
@@ -84,9 +94,10 @@ class WorkerLines:
                 if event.step is not None:
                     self._setback = self._setback or _Setback(event.step, lost_s)
             case Lost():
-                if event.is_cause:  # a diagnosis that names a culprit is still worth a line
+                if event.is_cause:
+                    # The workers failed only because they had lost that node, so its line replaces theirs.
                     self._pending = None
-                    self._owes_cause = True
+                    self._owes_cause = True  # a diagnosis that names a culprit is still worth a line
                 yield from self.flush()
                 self._pending = Interrupted(event.text, event.step, [event.host])
                 self._unreported_hosts.discard(event.host)
@@ -101,7 +112,7 @@ class WorkerLines:
                 yield event_line(None, f"Cause of the restart: {self._errors.shorten(event.text)}")
             case Stepped() if self._is_running and self._setback and event.step > self._setback.step:
                 yield from self.flush()
-                cost_s = max(0.0, lost_s - self._setback.earlier_loss_s)
+                cost_s = max(0.0, lost_s - self._setback.earlier_lost_s)
                 self._setback = None
                 self._errors.forget()
                 yield event_line(event.step, f"training has caught up after {format_duration(cost_s)}")

@@ -87,10 +87,7 @@ def risk_alerts(account: Account, warnings: Mapping[str, str]) -> list[Alert]:
 
 
 def lacks_steps(account: Account) -> bool:
-    """Return whether the last commit is so old that the job may be stalled.
-
-    A node that cannot query its peers assumes that they make progress, so it never shows a stall.
-    """
+    """Return whether the last commit is so old that the job may be stalled."""
     if account.committed_at is None or account.step_s is None:
         return False
     return account.at - account.committed_at > max(STALL_FLOOR_S, STALL_STEPS * account.step_s)

@@ -1,17 +1,16 @@
-"""Publishes a launch's account from a thread, so that no endpoint can delay the launcher.
+"""Keeps a launcher's dashboard current, and has each alert posted to the webhook by exactly one node.
 
-If the job has a lighthouse, that picks one launcher as the *reporter* and grants each alert once. Otherwise
-the launcher that writes the record posts the alerts.
+Twice per second, a thread in every launcher condenses the launch's record of incidents into an *account*,
+which the dashboard shows. If a rank crashes, all nodes derive the same *alert* from their accounts, under the
+same key. Which of them posts it depends on the job's lighthouse:
 
-The *account* is a summary of the job's record, and an *alert* is a post to the webhook. Every ``INTERVAL_S``,
-the thread reports to the lighthouse, posts the alerts that its *receipt* grants, and updates the dashboard.
-If the lighthouse is unreachable, the reporter or its *deputy* posts a stall or the job's end without a grant.
+    Reachable      Every launcher sends it a report. It picks one as the *reporter*, and *grants* each alert
+                   to it in its answer, the *receipt* (see ``lighthouse.incidents.accounts``).
+    Unreachable    Alerts wait. The reporter, or the *deputy* that the lighthouse has also picked, posts only
+                   a stall or the job's end.
+    None, or old   The *writer* posts, which is the one node that stores the record.
 
-A *separate* lighthouse is one that no launcher has started, and may have its own dashboard and webhook. An
-*inherited* setting comes from a lighthouse's environment variable, and so may be meant for that lighthouse.
-
-A receipt is the lighthouse's answer to a report (see ``lighthouse.incidents.accounts``). It also tells one
-other launcher that it is the deputy.
+At the end, the console calls ``finish``, and the thread has the alert ``END`` posted.
 """
 
 from __future__ import annotations
@@ -20,21 +19,18 @@ import logging
 import socket
 import threading
 import time
-from functools import partial
-from queue import SimpleQueue
-from typing import TYPE_CHECKING
-from uuid import uuid4
 
-from procguard.admin.query import RECONNECT_AFTER_S, Observer
-from procguard.errors import ConfigError
 from procguard.lighthouse.incidents.feed import WRITER_SILENT_S
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.live.account import account_of
 from procguard.report.live.alerts import Alerts, lacks_steps, risk_alerts, unreachable_alert
+from procguard.report.live.dashboard_starter import DashboardStarter
+from procguard.report.live.lighthouse_link import ANSWER_S, LighthouseLink
+from procguard.report.live.outbox import AlertOutbox
 from procguard.report.live.settings import Monitoring
 from procguard.report.record import LaunchRecord, Outcome
 from procguard.report.recorder import Recorder
-from procguard.system.network.webhook import Webhook, url_digest
+from procguard.system.network.webhook import url_digest
 from procguard.system.threads import start_thread
 from procguard.wire.account_messages import (
     ALERTS_MAX,
@@ -47,26 +43,15 @@ from procguard.wire.account_messages import (
     Alert,
     Standing,
 )
-from procguard.wire.codec import try_decode
-from procguard.wire.feed_messages import FeedAnswer, FeedRequest
-
-if TYPE_CHECKING:
-    from procguard.report.live.dashboard import Dashboard
 
 _log = logging.getLogger(__name__)
 
 INTERVAL_S = 0.5
 LAST_INTERVAL_S = 0.1
-ANSWER_S = 1.0
 OTHERS_LEAVE_S = 1.5
 """How long a stopped reporter waits to learn whether the other nodes were stopped as well."""
 END_WAIT_S = WRITER_SILENT_S + 2.0
 """How long the other nodes wait for the reporter to post the end, in case it was lost just before."""
-REPORTER_CUT_OFF_S = 25.0
-DEPUTY_CUT_OFF_S = 35.0
-"""After this long without a lighthouse, which exceeds a takeover, a stall is posted without a grant."""
-FLUSH_S = 7.0
-PORT_WAIT_S = 2.0
 
 
 class Publisher:
@@ -81,37 +66,166 @@ class Publisher:
         self._console = console
         self._recorder: Recorder | None = None
         self._outcome: Outcome | None = None
-        self._token = uuid4().hex
-        self._serial = 0
-        self._observer: Observer | None = None
-        self._contact = console.lighthouse
-        self._receipt: AccountReceipt | None = None
-        """The lighthouse's latest receipt."""
-        self._answered_at = time.monotonic()
-        self._is_lighthouse_old = False
-        """Whether the lighthouse is of an earlier release, which sends no receipts."""
-        self._has_warned = False
+        self._lighthouse = LighthouseLink(console.lighthouse)
         self._alerts = Alerts()
-        self._posted: dict[str, None] = {}
-        """The keys of the alerts that this node has queued, in order. ``END`` is that of the job's end."""
-        self._delivered: dict[str, None] = {}
-        """The keys of the alerts whose posting has ended, on any node."""
-        self._deliveries: SimpleQueue[tuple[str, bool]] = SimpleQueue()
-        self._during_outage: set[str] = set()
-        """The alerts posted while the job was down, perhaps because this node had lost its network."""
-        self._postponed: set[str] = set()
-        """Those of them that did not arrive. They are posted again once the job trains or ends."""
-        self._dashboard: Dashboard | None = None
-        if settings.http_port:
-            from procguard.report.live import dashboard  # loads the lighthouse's configuration libraries
-
-            self._dashboard = dashboard.Dashboard(settings)
-            if settings.is_alone and not settings.is_port_inherited:
-                self._dashboard.start(PORT_WAIT_S)
-        self._webhook = Webhook(settings.webhook_url) if settings.webhook_url else None
+        self._starter = DashboardStarter(settings)
+        self._outbox = AlertOutbox(settings.webhook_url)
         self._finished = threading.Event()
         self._thread = start_thread("procguard-publisher", self._run)
         console.on_report_finished = self.finish
+
+    # --- while the job runs
+
+    def _run(self) -> None:
+        try:
+            while not self._finished.wait(INTERVAL_S):
+                self._recorder = self._console.recorder or self._recorder
+                self._update_lighthouse()
+                if self._has_audience:
+                    self._publish(outcome=None)
+                    self._starter.try_start(self._lighthouse, has_joined_job=self._recorder is not None)
+                # The launcher sets its lighthouse before its recorder, so no audience can appear later.
+                elif self._recorder is not None:
+                    return
+            self._update_lighthouse()
+            if self._has_audience:
+                self._publish_end()
+        except Exception:  # noqa: BLE001 - training continues without monitoring
+            _log.exception("Internal error; please report this bug")
+        finally:
+            self._lighthouse.close()
+
+    def _update_lighthouse(self) -> None:
+        # If the workers are one replica of a larger job, the lighthouse reports that job itself.
+        if not self._settings.is_one_replica:
+            self._lighthouse.switch_to(self._console.lighthouse)
+
+    @property
+    def _has_audience(self) -> bool:
+        # A lighthouse that the user has started separately may have its own dashboard and webhook.
+        return self._starter.dashboard is not None or self._outbox.has_webhook or self._lighthouse.is_separate
+
+    @property
+    def _is_writer(self) -> bool:
+        return self._settings.is_alone or (self._recorder is not None and self._recorder.is_writer)
+
+    def _publish(
+        self, outcome: Outcome | None, *, posts_without_grant: bool = False
+    ) -> AccountReceipt | None:
+        """Post this node's share of the new alerts, and update the dashboard. Return the receipt, if any.
+
+        ``outcome`` is None while the job continues.
+        """
+        lighthouse = self._lighthouse
+        recorder = self._recorder
+        self._record_finished_posts(recorder)
+        record = self._copy_record(recorder, outcome)
+        self._outbox.mark_done(record.delivered)
+        account = account_of(
+            record,
+            self._job_id(),
+            self._console.idle_s,
+            has_replicas=self._settings.has_replicas,
+            expects_steps=self._settings.expects_steps,
+        )
+        is_down = account.state in (AccountState.STALLED, AccountState.RESTARTING)
+        # A post may have failed for the same reason as the job, so repeat it once the outage has passed.
+        if account.has_ended or not (is_down or lighthouse.is_cut_off):
+            self._outbox.renew_postponed()
+        is_leaving = self._console.is_stopped or self._finished.is_set()
+        alerts = self._new_alerts(record, account, is_leaving=is_leaving)
+
+        receipt = None
+        if lighthouse.grants_alerts and not posts_without_grant:
+            receipt = self._report(self._standing(record), account, alerts, is_leaving=is_leaving)
+        if receipt is not None:
+            self._post([alert for alert in alerts if alert.key in receipt.granted], is_down=is_down)
+            self._outbox.mark_done(receipt.delivered)
+            account = receipt.account or account  # the reporter's, so that all dashboards agree
+        elif posts_without_grant or (self._is_writer and not lighthouse.grants_alerts):
+            self._post(alerts, is_down=is_down)
+        elif lighthouse.is_cut_off and not is_leaving:
+            self._post_if_stalled(account, record.attempt, is_down=is_down)
+
+        dashboard = self._starter.dashboard
+        if dashboard is not None and (self._recorder or not self._settings.has_replicas):
+            dashboard.show(account, lighthouse.contact)
+        return receipt
+
+    def _record_finished_posts(self, recorder: Recorder | None) -> None:
+        """Have the keys of the finished posts stored, so that a node that replaces this one skips them."""
+        for key in self._outbox.collect_results():
+            if recorder is not None and self._console.recorder is recorder:  # it has not finished
+                recorder.mark_delivered(key)
+
+    def _copy_record(self, recorder: Recorder | None, outcome: Outcome | None) -> LaunchRecord:
+        record = recorder.current() if recorder else LaunchRecord(updated_at=time.time())
+        record.outcome = outcome
+        record.start_error = self._console.start_error
+        return record
+
+    def _job_id(self) -> str:
+        contact = self._lighthouse.contact
+        if contact is not None and (contact.is_separate or self._settings.has_replicas):
+            return contact.job_id
+        return self._settings.name
+
+    def _new_alerts(self, record: LaunchRecord, account: Account, *, is_leaving: bool) -> list[Alert]:
+        due = risk_alerts(account, record.warnings) + self._alerts.due(
+            account,
+            time.monotonic(),
+            record.attempt,
+            is_leaving=is_leaving,
+            has_workers=bool(record.members) or self._console.is_pausing,
+        )
+        return self._outbox.only_new(due)
+
+    def _standing(self, record: LaunchRecord) -> Standing:
+        """Return how much this launcher knows of the job. The one that knows most becomes the reporter."""
+        if self._is_writer:
+            return Standing.WRITER
+        has_events = bool(record.feeds)
+        return Standing.MEMBER if has_events else Standing.WAITING
+
+    def _report(
+        self, standing: Standing, account: Account, alerts: list[Alert], *, is_leaving: bool
+    ) -> AccountReceipt | None:
+        last_receipt = self._lighthouse.receipt
+        # The lighthouse ignores the account and the alerts of all other launchers.
+        may_be_reporter = standing is Standing.WRITER or last_receipt is None or last_receipt.is_reporter
+        if standing is Standing.WAITING and account.state is AccountState.FINISHED:
+            # A spare leaves the end to the nodes that trained, which know the figures.
+            alerts = []
+            self._outbox.mark_done([END])
+        report = AccountReport(
+            0,  # the link sets the serial number
+            standing,
+            account if may_be_reporter else None,
+            tuple(alerts[:ALERTS_MAX]) if may_be_reporter else (),
+            delivered=tuple(self._outbox.done)[-KEYS_MAX:],
+            webhook=url_digest(self._settings.webhook_url),
+            wants_account=standing is not Standing.WRITER and self._starter.dashboard is not None,
+            is_leaving=is_leaving,
+        )
+        return self._lighthouse.request(report)
+
+    def _post_if_stalled(self, account: Account, attempt: str, *, is_down: bool) -> None:
+        """Post that training has stopped, while the lighthouse is unreachable."""
+        if account.has_replicas:  # only the lighthouse reports their steps, so they may well be training
+            return
+        # ``is_down`` can miss the stall, because a node that cannot query its peers assumes that they make
+        # progress. ``lacks_steps`` judges by the age of the last commit.
+        if is_down or lacks_steps(account):
+            alert = unreachable_alert(account, attempt, socket.gethostname())
+            self._post(self._outbox.only_new([alert]), is_down=True)
+
+    def _post(self, alerts: list[Alert], *, is_down: bool) -> None:
+        # If the URL comes from the lighthouse's environment variable, the lighthouse may post there itself.
+        # An old one cannot state whether it does.
+        is_muted = self._lighthouse.is_old and self._settings.is_webhook_inherited
+        self._outbox.post(alerts, is_job_down=is_down, is_muted=is_muted)
+
+    # --- when this launcher exits
 
     def finish(self, recorder: Recorder | None, outcome: Outcome) -> None:
         """Queue the last alerts, without waiting for the webhook. Call this while the lighthouse runs."""
@@ -121,272 +235,55 @@ class Publisher:
             self._finished.set()
             self._thread.join(END_WAIT_S + 4 * ANSWER_S)
 
-    def close(self) -> None:
-        """Close the webhook and the dashboard.
+    def _publish_end(self) -> None:
+        """Have the job's end posted once, unless the job continues without this node.
 
-        Call this last. Only the end of the job, which leaves nothing to delay, waits for the webhook.
+        A node that gets SIGTERM ``has_left``, and cannot tell whether the scheduler has preempted it alone or
+        the whole job. It reports no outcome until a receipt shows that all nodes are leaving.
         """
-        if self._webhook is not None:
-            if END in self._posted:
-                self._webhook.flush(FLUSH_S)
-            self._webhook.close()
-        if self._dashboard is not None:
-            self._dashboard.close()
-
-    def _run(self) -> None:
-        try:
-            while not self._finished.wait(INTERVAL_S):
-                self._recorder = self._console.recorder or self._recorder
-                if self._has_audience():
-                    self._publish(None)
-                    self._serve()
-                # The launcher sets its lighthouse before its recorder, so no audience can appear later.
-                elif self._recorder is not None:
-                    return
-            if self._has_audience():
-                self._conclude()
-        except Exception:  # noqa: BLE001 - training continues without monitoring
-            _log.exception("Internal error; please report this bug")
-        finally:
-            if self._observer is not None:
-                self._observer.close()
-
-    def _has_audience(self) -> bool:
-        """Switch to the console's current lighthouse, and return whether anything receives the account."""
-        contact = self._console.lighthouse
-        # If the workers are one replica of a larger job, the lighthouse reports that job itself.
-        if self._contact is not contact and not self._settings.is_one_replica:
-            if self._observer is not None:
-                self._observer.close()
-            self._contact = contact
-            self._observer = None
-        return bool(self._dashboard or self._webhook or (self._contact and self._contact.is_separate))
-
-    @property
-    def _needs_grants(self) -> bool:
-        return self._contact is not None and not self._is_lighthouse_old
-
-    @property
-    def _is_writer(self) -> bool:
-        return self._settings.is_alone or (self._recorder is not None and self._recorder.is_writer)
-
-    @property
-    def _is_cut_off(self) -> bool:
-        """Whether this node speaks for the nodes that cannot reach the lighthouse."""
-        receipt = self._receipt
-        silent_s = time.monotonic() - self._answered_at
-        if receipt is None or not (receipt.is_reporter or receipt.is_deputy):
-            return False
-        return silent_s > (REPORTER_CUT_OFF_S if receipt.is_reporter else DEPUTY_CUT_OFF_S)
-
-    def _publish(
-        self, outcome: Outcome | None, *, posts_without_grant: bool = False
-    ) -> AccountReceipt | None:
-        """Publish the account once. Return the lighthouse's receipt, if it has sent one.
-
-        ``outcome`` is None while the job continues.
-        """
-        record = self._record(outcome)
-        account = account_of(
-            record,
-            self._job_id(),
-            self._console.idle_s,
-            has_replicas=self._settings.has_replicas,
-            expects_steps=self._settings.expects_steps,
-        )
-        is_down = account.state in (AccountState.STALLED, AccountState.RESTARTING)
-        # Once the outage is over, forget the posts that failed during it, so that they are due again.
-        while self._postponed and (account.has_ended or not (is_down or self._is_cut_off)):
-            self._posted.pop(self._postponed.pop(), None)
-        is_leaving = self._console.is_stopped or self._finished.is_set()
-        # Every launcher derives the alerts from its own account. Their keys identify them across nodes.
-        due = risk_alerts(account, record.warnings) + self._alerts.due(
-            account,
-            time.monotonic(),
-            record.attempt,
-            is_leaving=is_leaving,
-            has_workers=bool(record.members) or self._console.is_pausing,
-        )
-        alerts = [
-            alert for alert in due if alert.key not in self._delivered and alert.key not in self._posted
-        ]
-        receipt = None
-        if self._needs_grants and not posts_without_grant:
-            standing = self._standing(record)
-            receipt = self._report(standing, account, alerts, is_leaving)
-        if receipt is not None:
-            self._post([alert for alert in alerts if alert.key in receipt.granted], is_down=is_down)
-            self._delivered |= dict.fromkeys(receipt.delivered)
-            account = receipt.account or account
-        elif posts_without_grant or (self._is_writer and not self._needs_grants):
-            self._post(alerts, is_down=is_down)
-        elif (
-            self._is_cut_off
-            and (is_down or lacks_steps(account))
-            and not (is_leaving or account.has_replicas)
-        ):
-            # No grant can arrive, and training seems to have stopped. A node that is cut off never shows a
-            # stall, so ``lacks_steps`` judges by the age of the last commit.
-            alert = unreachable_alert(account, record.attempt, socket.gethostname())
-            if alert.key not in self._delivered and alert.key not in self._posted:
-                self._post([alert], is_down=True)
-        if self._dashboard is not None and (self._recorder or not self._settings.has_replicas):
-            self._dashboard.show(account, self._contact)
-        return receipt
-
-    def _standing(self, record: LaunchRecord) -> Standing:
-        """Return how much of the account this launcher has, by which the lighthouse picks the reporter."""
-        if self._is_writer:
-            return Standing.WRITER
-        return Standing.MEMBER if record.feeds else Standing.WAITING
-
-    def _record(self, outcome: Outcome | None) -> LaunchRecord:
-        """Note the outcomes of the finished posts, and return a copy of the launch's record."""
-        recorder = self._recorder
-        while not self._deliveries.empty():
-            key, was_accepted = self._deliveries.get()
-            may_repeat = key in self._during_outage
-            self._during_outage.discard(key)
-            if may_repeat and not was_accepted:
-                self._postponed.add(key)
-                continue
-            self._delivered[key] = None
-            if recorder is not None and self._console.recorder is recorder:  # it has not finished
-                recorder.mark_delivered(key)
-        record = recorder.current() if recorder else LaunchRecord(updated_at=time.time())
-        self._delivered |= dict.fromkeys(record.delivered)
-        record.outcome = outcome
-        record.start_error = self._console.start_error
-        return record
-
-    def _job_id(self) -> str:
-        contact = self._contact
-        if contact is not None and (contact.is_separate or self._settings.has_replicas):
-            return contact.job_id
-        return self._settings.name
-
-    def _post(self, alerts: list[Alert], *, is_down: bool) -> None:
-        # An older lighthouse cannot tell whether it has the same webhook.
-        is_theirs = self._is_lighthouse_old and self._settings.is_webhook_inherited
-        for alert in alerts:
-            self._posted[alert.key] = None
-            if is_down:
-                self._during_outage.add(alert.key)
-            on_done = partial(self._on_posted, alert.key)
-            if self._webhook is None or is_theirs:
-                on_done(True)
-            else:
-                self._webhook.send({**alert._asdict(), "time": time.time()}, on_done)
-
-    def _on_posted(self, key: str, was_accepted: bool) -> None:
-        self._deliveries.put((key, was_accepted))
-
-    def _conclude(self) -> None:
-        """Have the end posted once. A node that was stopped ends the job only if all others leave too."""
         began_at = time.monotonic()
-        has_ended = not self._console.has_left or self._outcome == "finished"
-        was_silent = began_at - self._answered_at > WRITER_SILENT_S
-        # Keep reporting until some node has posted the end, because this one may yet become the reporter. The
-        # loop also ends if there is no lighthouse, or if it does not answer.
-        while receipt := self._publish(self._outcome if has_ended else None):
-            has_webhook = self._webhook or receipt.has_webhook
+        has_job_ended = not self._console.has_left or self._outcome == "finished"
+        was_lighthouse_silent = began_at - self._lighthouse.answered_at > WRITER_SILENT_S
+        # Keep reporting until some node has posted the end, because this one may yet become the reporter.
+        while receipt := self._publish(self._outcome if has_job_ended else None):
             waited_s = time.monotonic() - began_at
-            has_ended |= receipt.are_all_leaving
-            if has_ended:
-                limit_s = END_WAIT_S if has_webhook else ANSWER_S
-            else:
-                limit_s = OTHERS_LEAVE_S if has_webhook and receipt.is_reporter else 0.0
-            if END in self._delivered or waited_s >= limit_s:
-                # Sign off. Posts that are only queued count as delivered, so that no other node repeats them.
-                keys = tuple(self._posted)[-KEYS_MAX:]
-                self._ask(AccountReport(0, Standing.WAITING, delivered=keys, is_leaving=True, is_last=True))
+            has_job_ended |= receipt.are_all_leaving
+            limit_s = self._exit_delay_s(receipt, has_job_ended=has_job_ended)
+            if END in self._outbox.done or waited_s >= limit_s:
+                self._sign_off()
                 return
             time.sleep(LAST_INTERVAL_S)
-        if self._posts_end_unasked(was_silent):
+        # There is no lighthouse, or it has not answered.
+        if self._should_post_end_without_grant(was_lighthouse_silent):
             self._publish(self._outcome, posts_without_grant=True)
 
-    def _posts_end_unasked(self, was_silent: bool) -> bool:
-        """Return whether this launcher posts the end although no lighthouse has granted that."""
-        receipt = self._receipt
-        contact = self._contact
-        if receipt is None or contact is None:
+    def _exit_delay_s(self, receipt: AccountReceipt, *, has_job_ended: bool) -> float:
+        """Return for how long the job's end may delay this launcher's exit."""
+        if not (self._outbox.has_webhook or receipt.has_webhook):  # only dashboards show the end
+            return ANSWER_S if has_job_ended else 0.0
+        if has_job_ended:
+            return END_WAIT_S
+        return OTHERS_LEAVE_S if receipt.is_reporter else 0.0
+
+    def _sign_off(self) -> None:
+        # Posts that are only queued count as delivered, so that no other node repeats them.
+        keys = tuple(self._outbox.queued)[-KEYS_MAX:]
+        report = AccountReport(0, Standing.WAITING, delivered=keys, is_leaving=True, is_last=True)
+        self._lighthouse.request(report)
+
+    def _should_post_end_without_grant(self, was_lighthouse_silent: bool) -> bool:
+        lighthouse = self._lighthouse
+        receipt = lighthouse.receipt
+        if receipt is None or lighthouse.contact is None:
             return self._is_writer
-        # If a launcher's lighthouse was already silent before the end, the reporter may be lost with it.
-        has_lost_host = was_silent and not contact.is_separate and not self._console.has_left
-        return receipt.is_reporter or (receipt.is_deputy and has_lost_host)
+        # A lighthouse that a launcher runs exits with the job. If it was silent even before, its node may be
+        # lost, and the reporter with it.
+        may_reporter_be_lost = was_lighthouse_silent and not lighthouse.is_separate
+        replaces_reporter = receipt.is_deputy and may_reporter_be_lost and not self._console.has_left
+        return receipt.is_reporter or replaces_reporter
 
-    def _report(
-        self, standing: Standing, account: Account, alerts: list[Alert], is_leaving: bool
-    ) -> AccountReceipt | None:
-        # The lighthouse uses only the reporter's account and alerts, so send them only if this may be it.
-        may_report = standing is Standing.WRITER or self._receipt is None or self._receipt.is_reporter
-        if standing is Standing.WAITING and account.state is AccountState.FINISHED:
-            alerts = []
-            self._delivered[END] = None  # the nodes that trained know the figures
-        report = AccountReport(
-            0,  # ``_ask`` sets the serial number
-            standing,
-            account if may_report else None,
-            tuple(alerts[:ALERTS_MAX]) if may_report else (),
-            tuple(self._delivered)[-KEYS_MAX:],
-            url_digest(self._settings.webhook_url),
-            wants_account=standing is not Standing.WRITER and self._dashboard is not None,
-            is_leaving=is_leaving,
-        )
-        return self._ask(report)
-
-    def _ask(self, report: AccountReport) -> AccountReceipt | None:
-        """Send ``report`` under the next serial number, and return its receipt if one arrives in time."""
-        assert self._contact is not None
-        self._serial += 1
-
-        def read(frame: bytes) -> FeedAnswer | None:
-            answer = try_decode(frame)
-            if isinstance(answer, FeedAnswer) and (
-                not answer.receipt or answer.receipt.serial == self._serial
-            ):
-                return answer
-            return None
-
-        self._observer = self._observer or Observer(self._contact.connect(), RECONNECT_AFTER_S)
-        report = report._replace(serial=self._serial)
-        # The report travels in the request with which launchers poll for events, but asks for none.
-        request = FeedRequest(
-            self._contact.job_id,
-            self._token,
-            feed="",
-            position=0,
-            uptime_s=0.0,
-            can_write=False,
-            is_writer=False,
-            notes=(),
-            account=report,
-        )
-        if (answer := self._observer.request(request, read, ANSWER_S)) is None:
-            return None
-        self._receipt = answer.receipt
-        self._is_lighthouse_old = answer.receipt is None
-        self._answered_at = time.monotonic()
-        return answer.receipt
-
-    def _serve(self) -> None:
-        """Start the dashboard. Another launcher of the job on this host may have the port until it exits."""
-        dashboard = self._dashboard
-        settings = self._settings
-        contact = self._contact
-        if dashboard is None or dashboard.is_serving or (settings.is_port_inherited and not self._recorder):
-            return
-        # An inherited port may be meant for the separate lighthouse, so wait for a receipt to show its port.
-        if settings.is_port_inherited and contact is not None and contact.is_separate:
-            if self._is_lighthouse_old or (self._receipt and self._receipt.http_port == settings.http_port):
-                self._dashboard = None  # the port is the lighthouse's, also while that restarts
-            if self._dashboard is None or self._receipt is None:
-                return
-        try:
-            dashboard.start()
-        except ConfigError as error:
-            if not self._has_warned:
-                self._has_warned = True
-                _log.warning("This node serves no dashboard: %s", error)
-            if settings.is_alone:
-                self._dashboard = None
+    def close(self) -> None:
+        """Close the webhook and the dashboard. Call this last, because it waits for the post of the end."""
+        self._outbox.close()
+        if self._starter.dashboard is not None:
+            self._starter.dashboard.close()
