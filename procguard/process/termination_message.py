@@ -4,7 +4,7 @@ The exit code is often uninformative: torchrun exits with 1 regardless of how it
 recognizes:
 
 - torchrun's "Root Cause" summary, and the failed rank's exception
-- a Python traceback, if the process exited with code 1
+- a Python traceback near the end
 - an uncaught C++ exception
 - a final line such as ``error: ...``
 """

@@ -1,4 +1,4 @@
-"""What a rehearsal and the probes in its workers tell each other."""
+"""What a rehearsal exchanges with its *probes*, which record updates and inject faults inside each worker."""
 
 from __future__ import annotations
 
@@ -44,6 +44,7 @@ class Update(Struct):
     """One call of ``optimizer.step()`` on one rank. The weights, the batch and the rates are checksums."""
 
     before: int
+    """The weights before the call. ``after`` has those after it."""
     after: int
     batch: int = 0
     rates: int = 0

@@ -130,7 +130,6 @@ class Verdict:
         text = f"rank {rank} restarted with weights that it had at no update."
         updates = self._references[0].by_rank().get(rank, [])
         results = {update.after for update in updates}
-        # Otherwise, the script may have started over, or have changed its weights between two updates.
         are_all_weights_known = INITIAL_WEIGHTS in self._aspects and any(
             update.before in results for update in updates
         )
@@ -138,6 +137,7 @@ class Verdict:
             self._report(heading, text, faults)
             self._add("", "Load all weights at the resume, and do not initialize any afterward.")
         else:
+            # Inconclusive: the script may have started over, or have changed its weights between updates.
             self._add(heading, text)
 
     def _compare_ends(self) -> bool:

@@ -38,6 +38,10 @@ class Plan(Struct):
     """The step at which the measurements begin. If None, the job trains slowly until it is stopped."""
 
     @property
+    def is_fault_run(self) -> bool:
+        return self.timed_from is None
+
+    @property
     def workers(self) -> int:
         """The number of workers in this mode. The frameworks do not let two workers share a GPU."""
         return 1 if self.mode == AUTO and len(self.machine.gpus) == 1 else self.machine.workers

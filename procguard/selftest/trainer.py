@@ -1,7 +1,12 @@
 """One worker of the self-test. In a directory without a plan, it only describes the machine.
 
-The worker trains in the mode that the plan names, and appends its steps to a file for the command. From the
-step ``timed_from`` on, it measures two *phases*: the eager model, and then the compiled one.
+The plan names a mode: plain PyTorch, one world with a ``Checkpointer``, two replicas, or a framework under
+``--auto-prepare``. The worker appends each step to a file, with a *fingerprint* of its weights. The command
+compares these with the plain run, which is the *reference*. There are two kinds of run:
+
+- A *fault run* trains slowly and without end, while the command injects faults, and finally stops it.
+- A timed run trains up to ``plan.timed_from``. It then measures two *phases*: the eager model, and the
+  compiled one.
 """
 
 from __future__ import annotations
@@ -54,9 +59,11 @@ class Phases:
         self._workload = workload
         self._model = model
         self._compiled: Any = None
+        # A fault run has no ``timed_from``, and never reaches this substitute.
         self._timed_from = sys.maxsize // 2 if plan.timed_from is None else plan.timed_from
         self._began_at = 0.0
         self.state = {"average": torch.zeros(len(workload.fingerprint()), device=workload.device)}
+        """Stands for a script's own metric. A restart must restore its value, on the same device."""
         self.steps = self._timed_from + PHASE_STEPS * (1 if plan.compile_backend == "none" else 2)
 
     def loss(self, step: int, tokens: torch.Tensor) -> Any:
@@ -83,7 +90,7 @@ class Phases:
         commit.is_average_on_device = average.device == self._workload.device
         with open(COMMITS_FILE, "ab") as file:
             file.write(msgspec.json.encode(commit) + b"\n")
-        if self._plan.timed_from is None:
+        if self._plan.is_fault_run:
             time.sleep(PAUSE_S)
 
     def _measure(self) -> tuple[float, int]:
@@ -97,6 +104,7 @@ class Phases:
 
 
 def _train_world(plan: Plan, workload: Workload) -> None:
+    # With one GPU, both workers share it, which NCCL does not allow.
     dist.init_process_group("nccl" if len(plan.machine.gpus) > 1 else "gloo")
     model = DistributedDataParallel(workload.model, gradient_as_bucket_view=True)
     phases = Phases(plan, workload, model)
@@ -111,7 +119,7 @@ def _train_world(plan: Plan, workload: Workload) -> None:
         phases.loss(step, workload.batch(step, dist.get_rank())).backward()
         optimizer.step()
         phases.committed(step + 1)
-        if plan.timed_from is None:
+        if plan.is_fault_run:
             _mismatch_on_request(workload.device)
         if checkpointer:
             checkpointer.end_step()
@@ -122,7 +130,7 @@ def _train_world(plan: Plan, workload: Workload) -> None:
 
 
 def _mismatch_on_request(device: torch.device) -> None:
-    """Reduce and read a metric on the last worker only, while the others end their step."""
+    """Provoke a deadlock for the launcher to detect: only the last worker calls a collective."""
     request = Path(MISMATCH_FILE)
     if dist.get_rank() == dist.get_world_size() - 1 and request.exists():
         request.unlink()
@@ -137,8 +145,8 @@ def _train_replica(plan: Plan, workload: Workload) -> None:
         workload.optimizer,
         DataLoader(TensorDataset(workload.tokens), workload.batch_size),
         global_batch_size=workload.global_batch_size,
-        min_replica_size=1 if plan.timed_from is None else 2,
-        pg=ProcessGroupGloo() if len(plan.machine.gpus) == 1 else None,
+        min_replica_size=1 if plan.is_fault_run else 2,
+        pg=ProcessGroupGloo() if len(plan.machine.gpus) == 1 else None,  # NCCL cannot share a GPU
     )
     phases = Phases(plan, workload, model)
     for step in manager.steps(phases.steps):
