@@ -67,6 +67,7 @@ PURE = {
     "agent.discovery.hosting",
     "agent.discovery.hosting_types",
     "report.console.events",
+    "report.console.replica_wording",
     "report.console.replicas",
     "report.console.wording",
     "report.console.workers",
