@@ -11,6 +11,7 @@ from pydantic import BaseModel
 
 from procguard.guard.control.snapshot import GuardState
 from procguard.web.api_errors import ApiError
+from procguard.web.loss_counters import LossCounters
 from procguard.web.metrics import render_metrics
 from procguard.web.routes.lighthouse import LighthouseRoutes
 from procguard.web.snapshots import Snapshots
@@ -37,6 +38,7 @@ class HealthRoutes:
         self._snapshots = snapshots
         self._lighthouse = lighthouse
         self._has_started = has_started
+        self._losses = LossCounters()
 
     def router(self) -> APIRouter:
         router = APIRouter(tags=["health"])
@@ -74,5 +76,9 @@ class HealthRoutes:
         """Get metrics in Prometheus format."""
         guard = await self._snapshots.get() if self._snapshots else None
         snapshot, _, job = await self._lighthouse.snapshot_result()
+        if snapshot is not None:
+            snapshot = snapshot._replace(jobs=tuple(map(self._losses.without_refunds, snapshot.jobs)))
+        if job is not None:
+            job = self._losses.without_refunds(job)
         text = render_metrics(guard, snapshot, has_lighthouse=self._lighthouse.is_configured, job=job)
         return Response(text, media_type=CONTENT_TYPE_LATEST)
