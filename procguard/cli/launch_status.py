@@ -54,9 +54,8 @@ def status_of(
     """
     if record is None:
         return LaunchStatus("waiting", is_running, step=on_disk.step if on_disk else 0, checkpoint=on_disk)
-    checkpoint = max(
-        filter(None, (record.facts.checkpoint, on_disk)), key=lambda entry: entry.at, default=None
-    )
+    recorded = None if record.is_rewound else record.facts.checkpoint  # a rewind has set it aside
+    checkpoint = max(filter(None, (recorded, on_disk)), key=lambda entry: entry.at, default=None)
     facts = replace(record.facts, checkpoint=checkpoint)
     report = build_report("", [record])
     step = record.step or (checkpoint.step if checkpoint else 0)

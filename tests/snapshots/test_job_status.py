@@ -23,6 +23,7 @@ from procguard.report.facts import Awaited, Facts, Saved
 from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.wire.feed_messages import EventKind
 from procguard.wire.lease_record import LEASE_DIRECTORY, LeaseRecord
+from tests.cli.test_checkpoints import run, save
 
 FIRST, SECOND = "000000001-00000000", "000000002-00000000"
 
@@ -179,3 +180,11 @@ def test_a_live_launcher_does_not_make_an_old_record_current(tmp_path, monkeypat
     result = invoke(status, tmp_path, "--timeout=0.01")
     assert result.exit_code == 0 and text in result.stdout
     assert "is running" not in result.stdout and "Nodes" not in result.stdout
+
+
+def test_the_status_after_a_rewind_names_the_checkpoint_that_the_next_launch_resumes(tmp_path):
+    for step in (10, 20):
+        save(tmp_path, step)
+    record(tmp_path, outcome="stopped", checkpoint=Saved(20, time.time()))
+    assert "Set aside step 20" in run("rewind", tmp_path, "--step=10").output
+    assert "Last checkpoint step 10" in " ".join(invoke(status, tmp_path).stdout.split())
