@@ -25,7 +25,7 @@ class OomWatch:
         if files is None:
             files = counter_files()
         descriptors = (_open_counter_file(file) for file in files)  # lazy, so only one stays open
-        self._descriptor = next(filter(None, descriptors), None)
+        self._descriptor = next((descriptor for descriptor in descriptors if descriptor is not None), None)
         self._last_count = self._current_count()
 
     def close(self) -> None:

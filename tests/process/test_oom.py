@@ -39,3 +39,10 @@ def test_counter_files_are_those_of_the_v1_and_v2_memory_cgroups_followed_by_pro
         "/proc/vmstat",
     ]
     assert [str(file) for file in counter_files(tmp_path / "missing")] == ["/proc/vmstat"]
+
+
+def test_the_counter_file_can_have_descriptor_0_as_when_stdin_is_closed(monkeypatch) -> None:
+    counts = iter([3, 4])
+    monkeypatch.setattr("procguard.process.oom._open_counter_file", lambda file: 0)
+    monkeypatch.setattr("procguard.process.oom._read_counter", lambda descriptor: next(counts))
+    assert OomWatch([Path("memory.events")]).has_risen()
