@@ -68,6 +68,7 @@ PURE = {
     "agent.discovery.hosting_state",
     "agent.discovery.hosting_types",
     "report.console.events",
+    "report.console.replica_wording",
     "report.console.replicas",
     "report.console.wording",
     "report.console.workers",
