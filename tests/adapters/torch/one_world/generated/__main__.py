@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import itertools
 import logging
 import sys
@@ -14,6 +15,9 @@ from importlib import import_module
 import torch
 
 from tests.adapters.torch.one_world.generated.comparison import FRONT_ENDS, Rejected, compare, draw
+
+COLLECT_EVERY = 50
+"""A run collects only its own garbage, so what the traceback of a crash has kept alive would pile up."""
 
 
 def failure_of(front_end, example):
@@ -53,6 +57,8 @@ def main():
         logging.getLogger(name).handlers = [logging.NullHandler()]
     counts = Counter(passed=0, failed=0, rejected=0)
     for seed in itertools.count(options.seed):
+        if seed % COLLECT_EVERY == 0:
+            gc.collect()
         example = draw(front_end, seed)
         try:
             failure = failure_of(front_end, example)
