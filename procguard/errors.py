@@ -1,4 +1,4 @@
-"""The exceptions that ProcGuard raises. All derive from ``ProcGuardError``.
+"""ProcGuard's public exceptions, which derive from ``ProcGuardError``, and a helper for storing errors.
 
 The *lighthouse* is the server that decides which replicas train together (the *quorum*). The *guard* is the
 process supervisor, and the *elastic agent* is the ``torchrun`` replacement.
@@ -14,7 +14,7 @@ E = TypeVar("E", bound=BaseException)
 
 
 class ProcGuardError(Exception):
-    """Base class for all ProcGuard exceptions."""
+    """Base class of ProcGuard's public exceptions."""
 
 
 class UsageError(ProcGuardError, ValueError):
@@ -128,7 +128,7 @@ class ChildFailedError(AgentError):
         self.failures = failures
 
     def get_first_failure(self) -> tuple[int, Any]:
-        """Return the rank that failed first and its failure."""
+        """Return the rank that caused the failure if known, or else the earliest, and its failure."""
         return min(
             self.failures.items(),
             key=lambda item: (getattr(item[1], "is_secondary", False), float(item[1].timestamp)),

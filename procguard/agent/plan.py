@@ -1,6 +1,6 @@
 """What a launch was asked to do. Does no I/O.
 
-The command line and the Python API each build one ``JobPlan``, and all other code reads only that.
+The command line and the Python API each build one ``JobPlan``, so the agent does not depend on which it was.
 """
 
 from __future__ import annotations

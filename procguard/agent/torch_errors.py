@@ -1,4 +1,8 @@
-"""An exception that programs written for either ProcGuard or torchrun can catch."""
+"""An exception that programs written for either ProcGuard or torchrun can catch.
+
+``launch`` imports this module only if the caller has imported torch's class, because the launcher does not
+require torch.
+"""
 
 from __future__ import annotations
 

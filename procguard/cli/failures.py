@@ -1,7 +1,8 @@
 """``procguard failures`` and ``procguard report``: show failures, their causes, and the training time lost.
 
 Replica failures come from the lighthouse (the quorum server). Worker process failures come from the guard
-(the process supervisor), which keeps a detailed report of each one.
+(the process supervisor), which keeps a detailed report of each one. Given a checkpoint directory, ``report``
+can instead print the record that the job's launchers have stored there, which needs no server.
 """
 
 from __future__ import annotations

@@ -28,6 +28,7 @@ def evict_replica(
 ) -> None:
     """Run ``procguard kill`` against a lighthouse. The arguments are unparsed command-line values."""
     name = parsed("REPLICA", parse_name, replica_id)
+    # The checkpoint directory has the lighthouse's address and the job's key. ``--keys`` overrides that key.
     target = (
         operator_target(checkpoint_dir, timeout_of(timeout))
         if checkpoint_dir and not keys

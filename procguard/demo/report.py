@@ -26,6 +26,7 @@ class Result(NamedTuple):
     proactive: bool
     history: RunHistory
     survivors_restarted: int
+    """How many processes crashed without an injected fault."""
     duration_s: float
     abort_reason: str
     """Why the scenario was aborted, or empty if it completed."""
@@ -161,6 +162,7 @@ def rows(result: Result) -> list[tuple[str, ...]]:
 
 
 def _victim_name(incident: Incident) -> str:
+    """Return the process that got the fault. ``victims`` has all ranks of its replica."""
     return incident.victims[incident.fault.rank]
 
 
@@ -201,12 +203,14 @@ def _describe_outage(outage: Outage | None) -> str:
 
 
 def success_summary(result: Result) -> str:
+    """Describe a run that has passed all checks, so that the text can state their results as facts."""
     history = result.history
     notified = [
         f"replica {_victim_name(incident)} was {_FAULT_VERBS[incident.fault.kind]} and its peers detected it "
         f"after {_duration(max(incident.notified_ms))}"
         for incident in history.incidents
     ]
+    # ``replace`` capitalizes the first "replica".
     return (
         f"{'; '.join(notified).replace('r', 'R', 1)}. Training continued each time: no survivor was "
         f"restarted, and all {len(history.replica_ids)} finished with the same weights and "

@@ -68,7 +68,7 @@ class EventLog:
     def add_recovery(self, outcome: RecoveryOutcome) -> None:
         if outcome.kind is OutcomeKind.GAVE_UP:
             self.add("gave_up", outcome.reason)
-        elif outcome.failed:
+        elif outcome.failed:  # the workers whose failure caused the recovery
             for worker_id, why in outcome.left_out:
                 self.add("left_out", f"not restarted: {why}", worker_id)
             self.add("recovery", outcome.text)

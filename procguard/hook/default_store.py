@@ -1,8 +1,9 @@
 """Makes the agent (the per-node launcher) host the default ``TCPStore``, so that the store outlives rank 0.
 
-This module runs inside each worker. When rank 0 is about to start the store's server on ``MASTER_PORT``, it
-asks the agent to start the server, and connects as a client instead. The port stays free until then, so a
-script that does not use torch's store can bind it for another purpose.
+Otherwise, rank 0 would have to be the last rank to exit. This module runs inside each worker. When rank 0 is
+about to start the store's server on ``MASTER_PORT``, it asks the agent to start the server, and connects as a
+client instead. The port stays free until then, so a script that does not use torch's store can bind it for
+another purpose.
 
 ``agent.workers.store_host`` is the agent's side.
 """

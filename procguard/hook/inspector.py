@@ -68,6 +68,7 @@ class Inspector:
         """Held during calls into torch, which must not overlap with interpreter shutdown."""
         self._error_file = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
         self._threads: dict[str, Any] = {}
+        """The content of the ``.threads`` file. Empty without ``install``, as when diagnosis is off."""
         self._stacks_fd = -1
         self._counters: list[str] = []
         self._dump: dict[str, Any] = {}
@@ -75,6 +76,7 @@ class Inspector:
         self._changed_at = 0.0
         self._polled_at = 0.0
         self._uncaught: Exception | None = None
+        """Set while an uncaught exception is being written, so that a query in that time reports it too."""
         self._has_recorded = False
         self._has_exited = False
 
@@ -163,6 +165,7 @@ class Inspector:
         return state
 
     def _blocking(self, groups: dict[str, Any]) -> dict[str, Any]:
+        # An operation that the flight recorder cannot see, as with MPI, could still complete.
         if not records_all_backends():
             return {}
         main = list(stacks.walk(stacks.current_frames().get(self._main_thread)))

@@ -1,4 +1,8 @@
-"""Records which version of each of the user's source files an attempt has loaded, to find later edits."""
+"""Records which version of each of the user's source files an attempt has loaded, to find later edits.
+
+It runs in the workers. A restart reads the files again, so an edit would silently change a running job.
+``agent.group.edited_sources`` compares the attempts' checksums, and the launcher warns of a difference.
+"""
 
 from __future__ import annotations
 

@@ -44,7 +44,10 @@ def detect_wait_for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[st
 
 
 def is_blocked(main: Frames, *, has_gpu: bool = False) -> bool:
-    """Whether the main thread certainly cannot continue until an operation of c10d completes."""
+    """Whether the main thread certainly cannot continue until an operation of c10d completes.
+
+    This is evidence of a deadlock, so it is stricter than ``detect_wait_for_ranks``.
+    """
     frame, line = main[-1]
     file = frame.f_code.co_filename
     function = frame.f_code.co_name

@@ -6,6 +6,8 @@ byte ever written. The *position file*, ``.x.log.start``, stores the offset at w
 A rotation *cuts* (removes) the front of ``x.log``, usually after copying it to a backup. The position file
 records each stage, so that a rotation can be finished after a crash. To make it possible to tell whether the
 cut happened, a random *marker* is written over the first bytes of ``x.log`` just before the cut.
+
+``log_file`` performs these rotations. The guard's ``log_copy`` renames whole files, and needs no marker.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Derives each run's command and environment from the user's, so that no run can reach a real job."""
+"""Derives each run's command and environment from the user's, to keep the run away from a real job.
+
+A rehearsal runs the script with and without faults, each time in a directory of its own. The options and
+environment variables that lead to the real job's nodes, checkpoints or experiment trackers are dropped or
+replaced. For paths that the script chooses itself, see ``probe.fence``.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +73,7 @@ def validate(line: CommandLine, environment: Mapping[str, str]) -> None:
         )
     for argument in line.arguments:
         value = re.sub(r"^[^=/]*=", "", argument)
+        # If the working directory is inside the real one, every word would look like a path in it.
         if real and value and OUT not in value and is_inside(value, real) and not is_inside(".", real):
             raise UsageError(
                 f"the script's argument {argument!r} is in the real job's --checkpoint-dir, which --rehearse "

@@ -47,7 +47,8 @@ def find_suspects(references: Sequence[Run], run: Run, faults: int) -> list[Susp
     """Return the suspects of all ranks at the first ``faults`` resumes."""
     found: dict[str, Suspect] = {}
     for rank, expected in sorted(references[0].by_rank().items()):
-        # Until its first fault, the run is another reference.
+        # A variable that differs even without a fault, such as a time, is no suspect. Until its first fault,
+        # the run is another reference.
         noise = _differing(expected, run.by_rank().get(rank, []))
         noise |= _differing(expected, references[-1].by_rank().get(rank, []))
         for count in range(faults, 0, -1):

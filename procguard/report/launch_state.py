@@ -4,6 +4,9 @@ Most of it is the *record* of this launch's incidents and lost time, which ``bui
 such as commits and failures. Other knowledge does not come as an event: a warning, the newest checkpoint, or
 the step that a stopped job could still save. It is kept apart, because the builder's record can be replaced
 by one that another node has stored. ``current`` combines both, for each write and each dashboard update.
+
+``Recorder`` sets most fields. ``stored_record`` and ``writer_takeover`` set those about earlier launches, and
+``writer`` stores the result.
 """
 
 from __future__ import annotations
@@ -62,7 +65,7 @@ class LaunchState:
         """When it received a stop signal."""
         self.ended_at: float | None = None
         self.is_orphaned = False
-        """Whether this node is a spare that no longer sees a round in progress."""
+        """Whether this node is a spare that no longer sees a round, so that all other nodes may be lost."""
 
     @property
     def facts(self) -> Facts:

@@ -1,4 +1,4 @@
-"""What the command and its workers exchange, through JSON files in a job's working directory."""
+"""What ``procguard selftest`` and its workers exchange, through JSON files in a job's working directory."""
 
 from __future__ import annotations
 
@@ -57,6 +57,7 @@ class Commit(Struct):
     step: int
     has_all_workers: bool
     fingerprint: list[float]
+    """A summary of the weights, which ``results`` compares with that of a reference run."""
     phase: str = ""
     """At the end of a measurement, "eager" or "compiled". The next two fields are its results."""
     step_s: float = 0.0

@@ -17,6 +17,8 @@ There, a marker also leads ``remove_staged`` to files that may have to be delete
     step-000000200-ID.dcp/               the complete files
     STAGING/200-ID.WRITER                a marker, which changes while its writer is active
     STAGING/50-ID.expired                a marker that ``delete`` has left
+
+``CheckpointDirectory`` uses ``RenameLayout`` for a file system, and ``CommitLayout`` for a bucket.
 """
 
 from __future__ import annotations

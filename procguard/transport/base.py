@@ -44,7 +44,7 @@ class OperatorFrame(NamedTuple):
 
 
 class GuestFrame(NamedTuple):
-    """A frame from a client without the job key, which may only read the status."""
+    """A frame from a client without the job key, which may only read the status and the list of nodes."""
 
     peer: bytes
     payload: bytes

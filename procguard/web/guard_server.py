@@ -30,6 +30,7 @@ def guard_server(
         ConfigError: The key for authenticating to the lighthouse (the quorum server) cannot be read.
     """
     lighthouse = configured_lighthouse(config)
+    # The user must see a generated token, so the server prints it unless the log goes to stdout or stderr.
     logs_to_console = config.logging.file is None or own_descriptor(config.logging.file) in (1, 2)
     return WebServer(
         config.web,

@@ -8,7 +8,8 @@ and validates them:
 - ``group_messages``: among the ranks of a replica group.
 - ``listener_messages``: between a training process and its monitor process.
 
-The reports in ``progress_messages`` use JSON instead.
+The reports in ``progress_messages`` use JSON instead. Most other modules define messages of ``protocol`` by
+topic. ``capabilities`` and ``legacy`` handle peers of earlier releases.
 """
 
 from __future__ import annotations

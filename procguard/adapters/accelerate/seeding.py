@@ -1,4 +1,8 @@
-"""A replacement for Accelerate's ``set_seed`` whose device-specific seeds also differ between replicas."""
+"""A replacement for Accelerate's ``set_seed`` whose device-specific seeds also differ between replicas.
+
+Accelerate adds the rank to the seed, but each replica numbers its ranks from 0, so the replica's name is
+mixed in too. ``accelerator`` calls ``reseed_rank``, and shuffles the training data with ``last_seed``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All code that depends on Lightning's private API: its loops, progress counters, callbacks and loggers.
+"""Wraps Lightning's private API for jobs with replicas: its loops, counters, callbacks and loggers.
 
 Lightning expects to restore its progress counters only before training, but a *heal* (loading a peer's state)
 happens within a step. Each counter is therefore set to the peer's value at the start of the step, plus the

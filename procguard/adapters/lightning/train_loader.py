@@ -1,4 +1,9 @@
-"""Adapts ``ElasticLoader`` to Lightning's training loop."""
+"""Adapts ``ElasticLoader`` to Lightning's training loop.
+
+Fetching a step's first batch starts the step, and only its quorum shows whether the step ends the epoch. So
+``ProcGuardStrategy`` passes three callbacks. They turn off Lightning's prefetching, record its counters
+before a step, and after a fetch tell it whether the epoch ends, going by ``epochs_after_step``.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +41,7 @@ class TrainLoader:
         sampler = self.loader.sampler
         if self.loader.is_streaming:
             return self.loader.epoch + 1 if sampler.step_ends_epoch else self.loader.epoch
+        # ``step_shares`` is the range of the job's data that all replicas together train on in this step.
         return sampler.order.epochs_before(sampler.step_shares.stop)
 
     def __iter__(self) -> TrainLoader:

@@ -1,6 +1,10 @@
 """Postpones the commit of a step with non-finite gradients, so that the script can repair or drop them.
 
 Other steps commit in ``training_step``, before Trainer clips the gradients and calls the script's hooks.
+
+``ProcGuardTrainer._commit`` calls ``postpone``, and ``BaseTrainer`` calls ``end_step`` after each step. If a
+commit fails, ``Commit`` *retries*: it runs the step's forward and backward passes again. The new gradients
+then need the clipping and the hooks too, and the logged loss and norm must be those of the retry.
 """
 
 from __future__ import annotations

@@ -16,6 +16,9 @@ the retry. ``loss_scale`` makes the gradient independent of which replica runs w
 
 One elected replica writes Trainer's checkpoints. The others keep each write pending until the next commit,
 and ``_writer.flush`` performs it if that replica has failed.
+
+``BaseTrainer`` (in ``internals``) overrides Trainer's private methods. It ends the loop on ``StopRequested``,
+and skips it if ``_has_stopped_early`` is set.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""``procguard-run``: a torchrun replacement that does not require torch."""
+"""``procguard-run``: a torchrun replacement that does not require torch.
+
+``main`` turns the command line into a ``JobPlan``, runs it as one group of workers or as replicas, and maps
+the result to an exit code. With ``--rehearse``, ``procguard.rehearsal`` replaces this process, and starts its
+own launchers.
+"""
 
 from __future__ import annotations
 
@@ -92,6 +97,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             publisher.close()
     if allocation is not None:
         with log_output(LOG_FORMAT, "WARNING"):
+            # If Slurm's batch script is gone, the job's last task has to end the allocation.
             allocation.finish(status)
     raise SystemExit(status)
 

@@ -59,7 +59,10 @@ class MovedLighthouse:
         return answer is not None and answer.owner == record.holder and answer.outcome is None
 
     def may_appear(self) -> bool:
-        """After ``is_serving``, return whether the nodes of an unfinished job may be about to take over."""
+        """After ``is_serving``, return whether the nodes of an unfinished job may be about to take over.
+
+        While they may, the caller starts no lighthouse, because the job would then have two.
+        """
         record = self._record
         is_elsewhere = record is not None and not record.is_released and record.host != socket.gethostname()
         return is_elsewhere and time.monotonic() - self._began_at < TAKEOVER_S

@@ -49,7 +49,8 @@ class IdleTimeExchange:
     """Exchanges idle times between nodes, so that progress on any node resets the progress timeout on all.
 
     To limit traffic, the nodes publish empty messages until one of them has been idle for a quarter of the
-    timeout. That node then asks all nodes to publish their idle times.
+    timeout. That node then asks all nodes to publish their idle times. A node that has a startup limit
+    publishes in any case.
     """
 
     def __init__(self, hangs: SharedDetector, exchange_values: ExchangeFn) -> None:

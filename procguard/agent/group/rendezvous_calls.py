@@ -164,6 +164,7 @@ class RendezvousCalls:
             with self._events.duration("RENDEZVOUS"):
                 joined = self._rendezvous.join()
             self.is_joining = False
+            # ``before_round`` has checked this node's hardware. A check of its links needs the round's nodes.
             if checks and (why := checks.before_workers(joined)):
                 self._retire(why)
                 return

@@ -43,7 +43,8 @@ def positions(
 ) -> dict[int, object] | None:
     """Return values by PID that change when a worker moves, or None if a worker cannot be observed.
 
-    The value is an ``Activity`` if waiting may help although the worker's stack stays the same.
+    The value is an ``Activity`` if waiting may help although the worker's stack stays the same. The detector
+    counts that as movement, and a result of None too, because neither proves a hang.
     With ``counts_wakeups``, a loop that wakes up in one line of the script is moving.
     """
     found: dict[int, object] = {}

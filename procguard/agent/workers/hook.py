@@ -83,7 +83,7 @@ class WorkerHook:
             path.unlink(missing_ok=True)
 
     def take_errors(self) -> list[list[str]]:
-        """Return the deliberate errors that the workers have left for the agent to print."""
+        """Return ProcGuard's own errors in the workers, which the agent prints once for all ranks."""
         errors = []
         with suppress(OSError):
             for path in sorted(self._directory.glob(f"*{tracebacks.SUFFIX}")) if self._directory else ():
@@ -96,7 +96,7 @@ class WorkerHook:
         return self._directory is not None and os.path.exists(f"{self._directory}/0{joining.UPDATED_SUFFIX}")
 
     def warm_difference(self) -> str:
-        """Return why warm workers have requested a cold retry in this round, or an empty string."""
+        """Return why workers forked from the standby have requested new processes, if they have."""
         with suppress(OSError):
             return (self._directory / trial.FILE_NAME).read_text("utf-8") if self._directory else ""
         return ""

@@ -2,8 +2,8 @@
 
 Each message is one frame, prefixed with its length as four big-endian bytes.
 
-A failed ``send`` shuts down the link in both directions, which both sides detect. The link cannot be used
-again, because a partially sent message would corrupt all later ones.
+On the trainer's end, a ``send`` that fails or times out shuts down the link in both directions, which both
+sides detect. The link cannot be used again, because a partially sent message would corrupt all later ones.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """A state machine, without I/O, for a trainer's requests to the lighthouse: join, get a quorum, leave.
 
-The caller performs the effects that the methods return, and calls ``time_passed`` at ``next_deadline()``.
-Requests are idempotent and are retried with backoff, on a new connection if the lighthouse stops responding.
+``lighthouse_client`` performs the effects that the methods return, and calls ``time_passed`` at
+``next_deadline()``. Requests are idempotent and are retried with backoff, on a new connection if the
+lighthouse stops responding.
 
 Terms:
 

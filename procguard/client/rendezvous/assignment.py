@@ -3,7 +3,8 @@
 All nodes of a round receive the same ``RoundAssignment``. It lists the nodes in rank order, each with its
 *offer*: the request with which it joined. An offer names the node's ``last_round``, which is 0 for a new or
 evicted node, and None from an earlier release. From this, every node derives which nodes are new, and which
-has trained for the most consecutive rounds (its *seniority*).
+has trained for the most consecutive rounds (its *seniority*). That node has seen the most of the launch, so
+it stores the job's report.
 """
 
 from __future__ import annotations

@@ -15,6 +15,11 @@ The training loop makes these calls for each attempt at a step, which is recorde
 3. ``should_commit`` waits for the collectives, loads any fetched state, and lets the replica's ranks vote.
 
 A replica that joins a running job first takes a detour, which is told in the section "joining a running job".
+
+A *standing* quorum is one that the members reuse across steps. The subclasses are ``Replica``, ``Manager``
+and ``TrainingManager``, each extending the previous one. ``Replica`` adds the collectives, fills
+``_commit_checks`` and ``_required_settings``, and reads ``_has_voted``. ``TrainingManager`` sets
+``_heal_check``, ``_wants_repeat`` and ``_leaves_as_main``.
 """
 
 from __future__ import annotations

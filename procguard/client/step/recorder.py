@@ -1,6 +1,9 @@
 """Records each training step's errors and timings in a ``StepReport``. Does no I/O and reads no clock.
 
 The lighthouse (the quorum server) uses the reports of all replicas to find the cause of failed or slow steps.
+
+``StepDriver`` begins and ends each report. ``Replica`` adds the samples and marks non-finite gradients, and
+``repeater`` marks a repeated step that has shown this replica's gradients to be wrong.
 """
 
 from __future__ import annotations

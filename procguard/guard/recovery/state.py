@@ -389,6 +389,7 @@ class StateManager:
             return found
         workers = {
             # The reboot killed all workers, so schedule an immediate start for those that should run.
+            # The restart history has monotonic times, which are valid only within one boot.
             worker_id: replace(
                 record,
                 start_due=0.0 if record.wanted and not record.left_out else None,

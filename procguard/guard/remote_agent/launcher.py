@@ -1,8 +1,8 @@
 """Runs one worker process on behalf of the *guard*, a supervisor on another host.
 
 Three threads each have their own connection to the guard, so that they cannot block each other: one
-long-polls for commands, one reports events, and one uploads the worker's output. All decisions are made by
-the ``LauncherCore`` state machine, which takes an event and returns *effects*, such as starting the worker.
+long-polls for commands, one reports events, and one uploads the worker's output. The ``LauncherCore`` state
+machine decides when the worker runs. It takes an event and returns *effects*, such as starting the worker.
 Starts and stops are asynchronous, and their results come back as events.
 """
 
@@ -213,6 +213,7 @@ class Launcher:
         self._terminal.poll()
 
     def _on_signal(self, number: int) -> None:
+        # SIGHUP stops the agent only if its terminal has closed, because users also send it for a reload.
         if number != signal.SIGHUP or self._terminal.hung_up:
             self.stop()
 
@@ -253,6 +254,7 @@ class Launcher:
                 )
 
     def _begin_start(self, start: core.StartWorker) -> None:
+        # With a variable such as ``LD_PRELOAD``, any server at the guard's URL could run code on this host.
         if others := ", ".join(sorted(start.environment.keys() - REMOTE_VARIABLES)):
             _log.warning(
                 "Starting %s without the guard's environment variables %s; pass any that it needs with --env",

@@ -1,7 +1,8 @@
 """Aborts a training step on replicas (*members*) that would otherwise block until a collective times out.
 
-``HealthMonitor`` calls these functions periodically, with the members of the job's last quorum. A member that
-has a pending quorum ``request`` has already left the step.
+``data_path`` calls these functions periodically, with the members of the job's last quorum. ``HealthMonitor``
+also calls ``abort_if_failed`` when the join timeout expires. A member that has a pending quorum ``request``
+has already left the step.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def abort_if_failed(job: Job, members: Sequence[Member], cutoff_time: float, out
     """Abort the step if a member reported a local error at or before ``cutoff_time``.
 
     The failed member has aborted its own process group, but not every backend propagates an abort to the
-    peers. Returns whether the step was aborted.
+    peers. The cutoff gives them time to notice by themselves. Returns whether the step was aborted.
     """
     quorum = job.health.quorum
     if quorum is None or all(member.request for member in members):

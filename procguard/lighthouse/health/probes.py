@@ -78,12 +78,16 @@ class Probes:
         self._rounds: dict[int, _ProbeRound] = {}
 
     def start(self, pairs: Iterable[tuple[Member, Member]], on_done: RoundCallback, now: float) -> None:
-        """Start a round for these (source, target) pairs. Pairs that do not support probes are skipped."""
+        """Start a round for these (source, target) pairs.
+
+        Pairs that do not support probes are skipped. If none is left, the result is that no link has failed.
+        """
         probe_round = _ProbeRound(set(), on_done, now + ROUND_TIMEOUT_S)
         for source, target in pairs:
             if not (can_probe(source) and can_probe(target) and target.health.last_request):
                 continue
             probe_round.members |= {source, target}
+            # The target's last quorum request has the address (``handle``) of each of its ranks.
             for slot, rank in zip(_ranks(source), target.health.last_request.ranks, strict=False):
                 peers = probe_round.pending.setdefault(slot, {})
                 if len(peers) < PROBE_TARGETS_MAX:
@@ -102,10 +106,11 @@ class Probes:
         if probe_round is None or peers is None:
             return
         probe_round.failed |= {
-            (slot.member.replica_id, peers[at]) for at in diagnosis.unreachable if at in peers
+            (slot.member.replica_id, peers[address]) for address in diagnosis.unreachable if address in peers
         }
         if not probe_round.pending:
             del self._rounds[diagnosis.number]
+            # Unlike ``live``, this excludes a suspect member, whose links may have failed because it is dead.
             is_valid = all(member.state is MemberState.ALIVE for member in probe_round.members)
             probe_round.on_done(frozenset(probe_round.failed) if is_valid else None, now)
 

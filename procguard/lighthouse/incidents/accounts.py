@@ -1,4 +1,4 @@
-"""Keeps each job's latest account at the lighthouse, and lets exactly one launcher post each alert.
+"""Keeps each job's latest account at the lighthouse, and chooses the process that posts each alert.
 
 A *launcher* is the ``procguard-run`` process of one node, identified by a *token*. The launchers compute the
 job's *account*, a summary of its progress and failures, and its *alerts*, which are posts to a webhook. Each

@@ -19,7 +19,9 @@ def remarks(launch: Launch[Member], replicas: int) -> tuple[str, ...]:
     stop = ""
     added = []
     for member in launch.members.values():
-        # After a takeover, a replica can reconnect before its launcher does.
+        # A launcher gives its replicas a launch ID (in ``provenance``), and reports them as running. After
+        # the lighthouse has moved, a replica can reconnect before its launcher does, so a missing report
+        # counts only once all ``replicas`` are accounted for.
         may_be_reported = member.group in reported or len(reported) < replicas
         is_launched = member.provenance and member.provenance.launch_id and may_be_reported
         if member.live and member.complete and not is_launched:
@@ -28,6 +30,7 @@ def remarks(launch: Launch[Member], replicas: int) -> tuple[str, ...]:
                 f"Replica {member.replica_id} (process {process.pid} on {process.host}) has joined, but this "
                 "launch did not start it"
             )
+        # ``stop_sent_step`` is set once the member's ranks know of the stop.
         if member.stop_scope is StopScope.JOB and member.stop_sent_step is not None and not stop:
             reason = member.stop_reason or "requested by its script"
             stop = f"Replica {member.replica_id} is stopping the job: {reason}"

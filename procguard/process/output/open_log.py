@@ -2,6 +2,10 @@
 
 A worker cannot be told to reopen its log, so it keeps writing to the old, *detached* file. This module holds
 that file open, and moves its new output to a new file at the configured log path.
+
+``process.log_file`` calls ``mark_attached`` while the file is in place, and ``move_output`` once it is
+detached. That also shrinks the old file, which would otherwise grow without limit. The caller passes
+``slack_bytes=0`` after the worker's exit, when truncation can lose nothing.
 """
 
 from __future__ import annotations

@@ -49,9 +49,11 @@ class IdleCheckpointer:
         self._has_loaders = loader is not None
         self._has_untrained_batch = False
         self._loaders: list[Any] = []
+        # A DeepSpeed engine counts its own steps.
         self._engine = model if type(model).__module__.startswith("deepspeed") else None
         declared = [value for value in (state or {}).values() if isinstance(value, torch.optim.Optimizer)]
         optimizers = [*map(inner_optimizer, _as_list(optimizer)), *declared]
+        # Calls back on each optimizer update. An update inside ``torch.compile`` is reported by ``poll``.
         self._updates = Updates(optimizers if self._engine is None else [], self._count_update)
         for followed in _as_list(loader):
             self.follow(followed)
@@ -66,7 +68,7 @@ class IdleCheckpointer:
     def epochs(self, *limits: int) -> Iterator[int]:
         for epoch in range(*limits):
             self.passes.declare_epoch()
-            self._note_batch()
+            self._note_batch()  # as in the real class, an update counts even before the first batch
             yield epoch
 
     def follow(self, loader: Any) -> Any:
@@ -79,6 +81,7 @@ class IdleCheckpointer:
     def end_step(self) -> None:
         if not self._has_loaders:
             self._steps += 1
+        # Without an optimizer, only this call shows an update.
         elif not self._updates.optimizers:
             self._count_update()
 

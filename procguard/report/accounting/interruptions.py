@@ -12,6 +12,8 @@ commit to the next one. ``assign_time(pause, category, t)`` books the pause's ti
 A *member* is a replica that is training. A job without replicas has one member, whose name is empty. A
 failure is ``UNSEEN`` if it has to be inferred, because the node that would have reported it was lost. Each
 lighthouse has its own *feed* of events, so ``record.feeds`` grows when a lost lighthouse is replaced.
+
+``events`` passes each dropout through ``without_bystanders``, and then to ``apply_dropout``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Keeps a launcher's dashboard current, and has each alert posted to the webhook by exactly one node.
+"""Keeps a launcher's dashboard current, and coordinates which node posts each alert to the webhook.
 
 Twice per second, a thread in every launcher condenses the launch's record of incidents into an *account*,
 which the dashboard shows. If a rank crashes, all nodes derive the same *alert* from their accounts, under the
@@ -144,6 +144,7 @@ class Publisher:
             account = receipt.account or account  # the reporter's, so that all dashboards agree
         elif posts_without_grant or (self._is_writer and not lighthouse.grants_alerts):
             self._post(alerts, is_down=is_down)
+        # ``is_cut_off`` holds only on the reporter and the deputy, once they have long had no answer.
         elif lighthouse.is_cut_off and not is_leaving:
             self._post_if_stalled(account, record.attempt, is_down=is_down)
 

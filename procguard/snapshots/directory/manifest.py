@@ -32,11 +32,13 @@ class Manifest(_Versioned):
     """The CRC-32 of each rank's index file."""
     job: Job | None = None
     is_milestone: bool = False
+    """Whether ``keep_every`` exempts this checkpoint from deletion."""
     non_finite: int = 0
+    """How many of the model's tensors hold NaN or an infinity, which ``retention`` takes into account."""
     files: dict[str, int] = {}
     """The CRC-32 of the files that only ``dcp.load`` reads."""
     defers_dcp: bool = False
-    """Whether the checkpoint was published without those files. See ``complete``."""
+    """Whether it was published without those files. ``CheckpointDirectory.complete`` adds them."""
     number: int = 0
     """One more than that of the previous checkpoint, so deleted ones count too. 0 from earlier releases."""
 

@@ -1,6 +1,8 @@
 """What a checkpoint records about its model besides the weights. Only exports read it.
 
-New fields need defaults. A *key* is a name in the checkpoint's ``model``.
+``adapters.torch.state.description`` fills it in during training, so that an export needs neither the script
+nor its framework. New fields need defaults, because older checkpoints lack them. A *key* is a name in the
+checkpoint's ``model``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Plans the directory that ``from_pretrained`` of Transformers loads."""
+"""Plans the directory that ``from_pretrained`` of Transformers loads.
+
+An ``Export`` lists the files to write. The checkpoint's ``Description`` has what training recorded about the
+model: its configuration, its tied weights, and the ``prefix`` of its keys if it is a submodule.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ def plan_transformers(model: StoredModel, config: dict[str, Any] | None) -> Expo
         )
     export.warn_of_weights_outside(model, recorded.prefix)
     tensors = model.tensors_under(recorded.prefix)
+    # With the recorded configuration, ``from_pretrained`` ties these weights again. Another one may not.
     if config is None:
         tensors = {name: tensor for name, tensor in tensors.items() if name not in recorded.tied}
     _add_weights(export, tensors, model.step)

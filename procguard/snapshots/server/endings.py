@@ -24,14 +24,15 @@ class Endings:
         self._unconfirmed_ends: set[Location] = set()
 
     def record_finish(self, path: Location, step: int) -> None:
-        """Have ``write`` add the metadata for ``dcp.load``, without which a large checkpoint is published."""
+        """Have ``write`` add the metadata for ``dcp.load``, which a large checkpoint lacks at first."""
         self._finished_steps[path] = step
 
     def record_early_exit(self, path: Location) -> None:
         """Have ``write`` delete ``ENDED_FILE``, unless ``record_success`` follows.
 
         If a script leaves its epoch loop with ``break``, as in early stopping, and then exits normally,
-        rank 0 writes that file. It is valid only if all other ranks succeed too.
+        rank 0 writes that file, which lets a new launch train further. It is valid only if all other ranks
+        succeed too, because the relaunch of an interrupted job must not train again.
         """
         self._unconfirmed_ends.add(path)
 

@@ -3,7 +3,8 @@
 The lighthouse (the server that forms quorums) and each of its clients have a key pair. A client is either a
 *member*, such as a trainer, or an *operator*, who administers jobs. Clients know the lighthouse's public key
 in advance, and the lighthouse accepts only public keys on its allow-list, so neither side can be
-impersonated.
+impersonated. The exception is a lighthouse that a launcher hosts (see ``job_keys``). Its key pair is no
+secret, and it admits unlisted clients as read-only *guests*.
 
 Keys are 32 bytes, represented as 64 hexadecimal digits. No ``repr`` includes a secret. File I/O is in the
 separate module ``key_files``, because a trainer's monitor process inherits its key and reads no key file.
@@ -107,7 +108,7 @@ class MemberKeys:
 
 
 class ServerKeys:
-    """A server's key pair and allow-list. With ``admits_guests``, unlisted clients can read the status."""
+    """A server's key pair and allow-list. With ``admits_guests``, unlisted clients get read access."""
 
     __slots__ = ("_secret", "admits_guests", "allowed", "origin", "public")
 

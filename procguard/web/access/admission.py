@@ -1,8 +1,8 @@
 """The web server's access policy: decides whether a request is authorized. Performs no I/O.
 
 - The API token is accepted from any address, as a bearer token or in a cookie.
-- Loopback requests need no token, unless they came through a proxy or have an unrecognized ``Host`` header
-  (which may indicate DNS rebinding).
+- With ``trust_loopback``, loopback requests need no token, unless they came through a proxy or have an
+  unrecognized ``Host`` header (which may indicate DNS rebinding).
 - To prevent CSRF, a request that relies on the cookie or on loopback access must be same-origin.
 
 Wrong tokens are rate limited per address, and repeats of the same wrong token count once. The correct token

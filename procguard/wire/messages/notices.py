@@ -3,6 +3,8 @@
 A *member* is a replica of the job. Each of its ranks has a *listener*, a helper that subscribes to the
 notifications. Published messages can be lost, so they are numbered, and a listener that finds a gap sends
 ``Resync``. The reply also renews the rank's *lease*: the time for which it may keep reusing its quorum.
+
+An ``epoch`` identifies one start of the lighthouse.
 """
 
 from __future__ import annotations

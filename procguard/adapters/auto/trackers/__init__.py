@@ -7,7 +7,9 @@ A restarted script opens the same runs in the same order, and then logs some ste
 - ``history`` recognizes the entries that a run already has. Nothing is ever deleted from a run.
 - ``journal`` keeps what was handed to a tracker that delivers it later, so that it can be sent again.
 - ``runs`` ties these to the job and its snapshots.
-- ``tensorboard``, ``wandb``, ``mlflow`` and ``lightning`` patch those libraries.
+- ``tensorboard``, ``wandb``, ``mlflow`` and ``lightning`` patch those libraries. ``wandb_files`` reads
+  offline runs.
+- ``scope`` decides when the patches apply, and ``errors`` keeps their failures from ending the training.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A patch of an experiment tracker stays installed. On each call, it gets the ``Runs`` of the current checkpoint
 directory from ``scope``, and only calls the original if there are none.
+
+The patches keep a restarted script from creating new runs, as in W&B, and from logging a step twice. ``Runs``
+is their shared record. ``adapters.auto`` calls ``enable``, wraps each training in ``following`` so that its
+snapshots include that record, and calls ``script_ended`` to mark the job as finished.
 """
 
 from __future__ import annotations

@@ -5,8 +5,9 @@ launcher's snapshot server sends the bytes. A rank only requests the copy once i
 (complete), and reports the outcome in its *vote*, the all-reduce of flags after each step. A mirror counts
 once all ranks have reported success.
 
-``find_mirrored`` and ``pair`` run once after each start. Then each step calls ``vote`` and, with the ranks'
-combined result, ``observe``. ``Pace`` spaces the copies out, so that they do not slow training.
+``BufferPool`` calls ``find_mirrored`` and ``pair`` once after each start. Then each step calls ``vote`` and,
+with the ranks' combined result, ``observe``. ``Pace`` spaces the copies out, so that they do not slow
+training.
 """
 
 from __future__ import annotations
@@ -90,6 +91,7 @@ class Mirroring:
 
     @property
     def keeps_failing(self) -> bool:
+        """Whether ``BufferPool`` may abandon the last mirror, which a resume prefers however old it is."""
         return self._failures >= FAILURES_MAX
 
     def find_mirrored(self, own: list[Snapshot], mirrors: list[Snapshot] | None) -> Snapshot | None:
@@ -180,6 +182,7 @@ class Mirroring:
             return vote._replace(skip_mirror=not self._pace.allows_copy(now, 0.0))
         if (outcome := self._poll(self._sending.snapshot)) is None:
             return vote._replace(is_mirroring=True)
+        # A lack of memory is left to the snapshot schedule, which then turns mirrors off.
         if outcome.error != self._problem and outcome.error and not outcome.lacks_memory:
             _log.warning("Cannot mirror snapshots to %s, %s: %s", self._target, CONSEQUENCE, outcome.error)
         self._problem = outcome.error

@@ -105,6 +105,7 @@ class Snapshotter:
         launcher: the connection to ``procguard-run``, if there is one.
         just_saved: what the last ``step_ended`` has captured, if anything, even if this rank kept no copy.
         may_save: called with the step before it is saved. If it returns False, the snapshot is skipped.
+            ``Session`` sets it, to keep NaN weights out of the snapshots.
     """
 
     def __init__(

@@ -47,7 +47,8 @@ class Payload:
 
     Args:
         ranks: the world size, which is the divisor for "avg".
-        in_place: do not copy a tensor that is contiguous and the only one of its dtype and device.
+        in_place: do not copy a tensor that is contiguous and the only one of its dtype and device. A failed
+            operation may then keep writing to it.
         stage_on_cpu: copy CUDA tensors to host memory and reduce them there.
     """
 
@@ -108,6 +109,7 @@ class Payload:
                 for target, part in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
                     target.copy_(part.view(target.shape))
         if not self.is_in_place:
+            # Wait for the CUDA kernels above, because another thread may read the result on any stream.
             finish_writes(self._buffers)
         for kind, _, flat in self._copied:
             self._pool.release(kind, flat.numel(), flat)

@@ -1,4 +1,8 @@
-"""Reads and assigns the local variables of a function that is running in this thread."""
+"""Reads and assigns the local variables of a function that is running in this thread.
+
+``one_world.transformers_single`` needs this to resume the ``Trainer`` of some Transformers releases, whose
+loop keeps its position in local variables.
+"""
 
 from __future__ import annotations
 

@@ -224,7 +224,7 @@ class Checkpointer:
             self._session.close()
         elif sys.exc_info()[1] is None:
             self._loop.leave()
-        else:  # a ``finally`` or ``except`` block
+        else:  # in ``finally`` or ``except``, the live state may be from mid-step, so keep the snapshot
             self._loop.close_after_error()
 
     def __enter__(self) -> Checkpointer:

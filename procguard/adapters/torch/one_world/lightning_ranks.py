@@ -2,6 +2,8 @@
 
 Under torchrun, such a script either fails or trains a separate model in each process. With
 ``--auto-prepare``, it trains one model, with or without replicas.
+
+``lightning`` calls ``arguments_for_all_ranks`` when a ``Trainer`` is created, and again in ``fit``.
 """
 
 from __future__ import annotations
@@ -24,7 +26,8 @@ _log.addFilter(once_per_console)
 def arguments_for_all_ranks(arguments: Mapping[str, Any], *, is_fitting: bool) -> dict[str, Any]:
     """Return the ``Trainer`` arguments to replace, if any.
 
-    A script may evaluate on one rank with ``devices=1``, so that is overridden only once it calls ``fit``.
+    A script may evaluate on one rank with ``devices=1``, so that is overridden only once it calls ``fit``,
+    unless it has also requested DDP.
     """
     ranks = TrainerSettings.read().group_world_size or 1
     local_ranks = int(os.getenv("LOCAL_WORLD_SIZE", "1"))

@@ -47,6 +47,7 @@ class BufferShapes:
                 continue
             node = saved.get(name)
             live = getattr(module, key, None)
+            # Without a saved tensor, training had removed the buffer or set it to None.
             if not isinstance(node, TensorNode):
                 if isinstance(live, torch.Tensor):
                     setattr(module, key, None)

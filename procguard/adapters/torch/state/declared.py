@@ -98,7 +98,10 @@ class UnusedRecord(TypedDict):
 
 
 class UnusedEntries:
-    """The entries of ``Checkpointer(state=...)`` that are None. A resume names those that got a value."""
+    """The entries of ``Checkpointer(state=...)`` that are None.
+
+    They are not saved. If training has since given one a value, a resume names it as not restored.
+    """
 
     record_type = UnusedRecord
 

@@ -82,7 +82,7 @@ class ObjectGraph:
 
     Attributes:
         nodes: the watched objects by path.
-        unexamined: the paths of the script's attributes whose changes cannot be seen.
+        unexamined: the paths of the script's attributes whose changes cannot be seen. A resume warns of them.
         weights: the paths of the parameters of the saved modules.
         classes: the classes of the watched objects by name, including those that a function defines.
     """

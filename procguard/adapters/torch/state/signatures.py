@@ -1,7 +1,9 @@
 """Detects whether a value has changed. It reads all of the value, because a sample could miss a change.
 
 ``Attributes`` takes a *signature* of each attribute when training begins, and compares it in each snapshot.
-``is_data`` means that the value belongs to a dataset, for which the size limits are lower.
+It saves those that differ, so a signature that equals nothing has its value saved every time. After
+``TooLarge``, it uses ``partial_signature`` instead. ``is_data`` means that the value belongs to a dataset,
+for which the size limits are lower.
 """
 
 from __future__ import annotations
@@ -154,6 +156,7 @@ def is_dense(tensor: torch.Tensor) -> bool:
         return False
     data = local(tensor)
     is_special = data.layout is not torch.strided or data.is_quantized or data.is_meta or data.is_nested
+    # ``ds_tensor`` marks a parameter that DeepSpeed ZeRO 3 has partitioned.
     if is_special or hasattr(tensor, "ds_tensor") or type(data) not in (torch.Tensor, torch.nn.Parameter):
         return False
     return not data.numel() or bool(data.untyped_storage().nbytes())  # FSDP frees gathered weights

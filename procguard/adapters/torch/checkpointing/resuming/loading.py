@@ -52,6 +52,7 @@ class StateLoader:
         self.model.materialize(reader.skeleton["model"], reader.skeleton.get(RESHAPED_KEY, ()))
         current = self.model.read()
         part = reader.part
+        # ``is_symmetric`` means that all ranks train the same model, so that any can load another's part.
         if part.ranks != self.ranks.size and not part.is_symmetric:
             raise self.mismatch_error(
                 f"it was saved by {part.ranks} ranks, and this job has {self.ranks.size}; pipeline stages, "
@@ -76,6 +77,7 @@ class StateLoader:
         rank = self.ranks.rank
         is_same_rank = resumed.state["rng"] is not None
         self.settings.load(reader.skeleton.get(SETTINGS_KEY), is_same_rank=is_same_rank, logs=rank == 0)
+        # A rank that the job has gained had no RNG state to lose.
         if not is_same_rank and self.is_only_replica and rank < reader.part.ranks:
             _log.warning(
                 "The random number generators of rank %d were not saved, so they are reseeded. With dropout, "

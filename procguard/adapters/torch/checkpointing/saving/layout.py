@@ -31,7 +31,7 @@ class Layout(NamedTuple):
     end: int
     """The offset at which the chunks end."""
     sources: tuple[int, ...]
-    """See ``Part.sources``."""
+    """A reader looks in these ranks' files first for the chunks that this rank has not written."""
 
 
 _EMPTY = Layout((), DATA_START, ())

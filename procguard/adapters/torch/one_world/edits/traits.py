@@ -1,7 +1,8 @@
 """Describes what tells the trials and folds of one script apart, besides the arguments of their trainers.
 
 A search or a cross-validation trains several times. These *traits* become part of each training's identity,
-by which a restarted script finds the right checkpoints.
+by which a restarted script finds the right checkpoints. They must therefore be equal after a restart, which
+rules out addresses and times. ``settings`` collects them.
 """
 
 from __future__ import annotations

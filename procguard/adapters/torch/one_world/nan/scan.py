@@ -2,6 +2,8 @@
 
 Reading all of them waits for the device, so each step only samples a few. A NaN reaches almost all weights
 within one or two steps.
+
+``NanWatch`` calls ``sample`` after a step, and ``read_all`` before a snapshot, which must not hold a new NaN.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ SAMPLED_ELEMENTS = 64
 class Finding(NamedTuple):
     has_nan: bool
     has_new_infinity: bool
+    """An infinity is either a mask or becomes NaN in the next step, so only a new one skips a snapshot."""
 
 
 class _Sample(NamedTuple):
@@ -39,7 +42,7 @@ class _Sample(NamedTuple):
 class WeightScan:
     """Reads or samples the parameters of one rank.
 
-    A parameter counts from the first time that all its values are finite, so a mask never does.
+    A parameter counts from the first time that all its values are finite, so a mask of ``-inf`` never does.
 
     Attributes:
         started_with_nan: whether a parameter was NaN when the scan was created.

@@ -49,7 +49,8 @@ class BatchSchedule:
     Attributes:
         step_shares: the shares that all replicas together train on.
         own_shares: the shares that this replica trains on.
-        is_abandoned: whether the loop abandoned the current step. If so, the next fetch starts a new step.
+        is_abandoned: set by ``epoch_passes`` if the loop abandoned the step. The next fetch starts another.
+        skips_bad_batches: set by ``ElasticLoader``. If False, a batch that keeps failing raises an error.
         requested_epoch: the argument of ``set_epoch``, which shows that a script repeats a completed epoch.
         contributes: False if this rank is running on placeholder batches.
     """

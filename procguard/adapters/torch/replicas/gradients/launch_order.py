@@ -2,6 +2,9 @@
 
 The first step of each quorum measures when the buckets become ready, and later steps use the average order.
 A replica that joins or misses a commit causes a new quorum, so the order needs no healing.
+
+``Reduction`` calls ``begin`` and ``propose``, and ``ddp`` calls ``commit``. The measurement travels with the
+gradients, so after a failed step the replicas may not all have the same one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Averages batch norms' running statistics, so that replicas agree on decisions such as early stopping."""
+"""Averages batch norms' running statistics, so that replicas agree on decisions such as early stopping.
+
+``Reduction`` calls ``gather`` with this rank's weight in the step, so that the sum over the job is the
+average, and ``rescale`` if it has to correct those weights. The model changes only in ``apply``, because a
+failed all-reduce leaves no valid average.
+"""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ class Loop:
         device: the device for tensors that are passed to collectives.
         has_scaler: whether a ``GradScaler`` is in use, so that non-finite gradients are expected.
         script_may_repair: whether non-finite gradients fail a step only if they are there at its commit.
-        rejected_step: the last step that this rank has failed because of huge finite gradients.
+        rejected_step: the last step that ``GradientChecker`` has failed because of huge finite gradients.
         recorder: the ``Recorder`` of each step's inputs, if gradient norms are checked.
         batches_can_move: whether another replica would compute the same gradients from a step's batches.
         order_states: see ``TrainState``. Only a ``TrainingManager`` saves them.
@@ -107,6 +107,7 @@ def contribution_of(manager: Any) -> Contribution:
     step = manager.steps_begun()
     if contribution is not None and contribution.step == step:
         return contribution
+    # Neither ``BatchSchedule`` nor ``MicroBatches`` has set one for this step, so all replicas count equally.
     equal = 1 / max(1, manager.num_participants())
     return Contribution(step, equal, equal, is_required=False)
 

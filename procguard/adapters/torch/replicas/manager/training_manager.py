@@ -21,6 +21,7 @@ These members come from the base class:
 
 ``loop_of(self)`` is the state that this class shares with the loader, model and optimizer wrappers. In
 contrast, ``self.loop_state`` rolls back the schedulers and scalers that the script steps itself.
+``DiscoveredState`` sets that attribute, and ``ReplicaBuilder`` sets ``resumed``.
 """
 
 from __future__ import annotations
@@ -71,6 +72,7 @@ from procguard.transport.zmq.keys import MemberKeys
 from procguard.wire.messages import LeaveReason, Notice, StopScope
 
 MAX_RETRIES_WITHOUT_LIGHTHOUSE = 100
+"""Without a lighthouse there is no quarantine, so this limit ends a replica whose steps keep failing."""
 FINAL_WEIGHTS_CHECK_TIMEOUT = timedelta(seconds=30)
 
 _log = logging.getLogger(__name__)

@@ -74,7 +74,7 @@ class Journal:
         self.requests = 0
         self.counts = array("q")
         self.carried = 0
-        """How many of the passes began before the origin, as when a wrapper keeps its iterator."""
+        """How many passes began before the origin, as in an iterator that is kept. Set by ``Origin``."""
         self.entries: list[Entry] = []
         self.is_regular = True
         self._pending = deque[LoaderRecord | int]()
@@ -198,6 +198,8 @@ class Journal:
             untrained: how many more the loop has fetched, and must get again after a resume.
             may_skip: False if the wrappers cannot pass on placeholders, so that all batches are reloaded.
         """
+        # Placeholders are safe only if the batches that have yet to be trained on are reloaded. Their number
+        # must thus be known exactly, or be bounded by ``LOOKAHEAD``. None reloads the whole pass.
         is_one_to_one = self._is_one_to_one(trained)
         is_within_lookahead = self.is_regular and untrained < LOOKAHEAD
         uses_placeholders = (

@@ -1,4 +1,9 @@
-"""Lists the values that the running script holds, for diagnostics. Runs none of the script's code."""
+"""Lists the values that the running script holds, for diagnostics. Runs none of the script's code.
+
+``numbers`` and the rehearsal's ``probe.variables`` compare these values across a restart, to name state that
+was not saved. The *script* is all code outside of installed libraries, for which ``library_of_module``
+returns None.
+"""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ class OriginChoice:
         self.earlier_trackers: list[LoaderTracker] = []
         """The loaders that were read last before the origin, whose state carries into their next pass."""
         self.begun_at_creation: list[LoaderTracker] = []
-        """The loaders on which ``zip`` or the like has called ``iter`` before the epoch."""
+        """Loaders on which ``zip`` or the like called ``iter`` before the epoch, from ``DataPosition``."""
         self._has_new_layers = True
         self._has_used_iterator = False
         """Whether the current loaders have inherited a hidden iterator from those that they replace."""
