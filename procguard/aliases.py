@@ -1,8 +1,8 @@
 """Keeps the import paths and names of earlier releases working.
 
-An alias module is created on first import. It re-exports the objects of the current modules, so
-``isinstance`` checks and subclasses work across both paths. A current module with renamed members calls
-``keep_old_names``.
+An alias module is created on first import, when the import hook in ``procguard/__init__.py`` calls
+``find_alias``. It re-exports the objects of the current modules, so ``isinstance`` checks and subclasses work
+across both paths. A current module with renamed members calls ``keep_old_names``.
 
 Every path here stays importable. Add a path only when a module that ``docs/reference/public-modules.md``
 lists moves. Internal modules get no more aliases.

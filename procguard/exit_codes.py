@@ -4,8 +4,8 @@ The codes are chosen for Kubeflow's ``restartPolicy: ExitCode``, which restarts 
 128 or higher. As in a shell, 128 + N means termination by signal N. Linux has 64 signals, so codes above 192
 are free for other failures that should trigger a restart.
 
-Python exits with 1 after every error, and a decorator is easy to forget, so the ``Manager`` installs an
-exception hook that sets these codes. A later hook that does not chain restores exit code 1.
+Python exits with 1 after any uncaught exception, so the ``Manager`` installs an exception hook that sets
+these codes. A later hook that does not chain restores exit code 1.
 """
 
 from __future__ import annotations

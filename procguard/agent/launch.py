@@ -3,6 +3,10 @@
     values = elastic_launch(LaunchConfig(min_nodes=1, max_nodes=1, nproc_per_node=4), train)(learning_rate)
 
 ``elastic_launch`` and ``LocalElasticAgent`` mirror their namesakes in ``torch.distributed``.
+
+Both leave the work to ``GroupLoop``, the *agent* that starts, monitors and restarts the workers. A
+``JobPlan`` holds the options, and a ``GroupLink`` what the agent shares with its launcher, such as the
+console.
 """
 
 from __future__ import annotations
@@ -105,8 +109,8 @@ class LocalElasticAgent(GroupLoop):
         builtin_checks: bool = True,
     ) -> None:
         plan = JobPlan(
-            1,
-            1,
+            1,  # min_nodes
+            1,  # max_nodes
             spec.local_world_size,
             logs_specs,
             run_id or "",
@@ -195,6 +199,8 @@ def run_group(plan: JobPlan, link: GroupLink, standby: Standby | None = None) ->
     with ExitStack() as stack:
         # Answer the HTTP health check while this node connects. ``GroupLoop`` serves it afterward.
         with report_healthy(link.environment):
+            # ``SINGLE`` is a job on one node, which needs no rendezvous. ``TORCH`` uses a backend from
+            # torch's registry. In the other modes, the nodes meet at a lighthouse.
             route = choose_route(plan, link.environment)
             rendezvous = None
             if route.mode is Mode.TORCH:

@@ -60,6 +60,7 @@ def run_scenario(options: DemoOptions, directory: Path, view: View) -> Result:
     began_at = time.monotonic()
     abort_reason = ""
     final_snapshot = None
+    # A restarted lighthouse must listen where the replicas know it. Otherwise, any port (0) will do.
     port = free_port() if options.outage_s else 0
     processes = Processes(
         directory, ranks=options.ranks, proactive=options.proactive, seed=options.seed, port=port

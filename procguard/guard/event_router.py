@@ -92,6 +92,7 @@ class EventRouter:
         elif isinstance(event, WorkerEnded):
             log = _log.info if event.exit.kind in (ExitKind.CLEAN, ExitKind.OPERATOR) else _log.warning
             log("%s exited: %s", worker_id, event.exit.text)
+            # A crash arrives separately, in ``monitor_failures`` or ``remote_failure``.
             if event.exit.kind is ExitKind.CLEAN:
                 self._recovery.worker_finished(worker_id)
         elif isinstance(event, WorkerUnkillable):

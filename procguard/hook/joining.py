@@ -94,6 +94,7 @@ def _watch_optimizers(module: Any) -> None:
 
 def warn_of_ignored_accelerate_config() -> None:
     """Name Accelerate's default file once the script uses Accelerate. Many scripts only import it."""
+    # Warn once per job: on the first rank of the first replica, before any restart.
     counters = ("RANK", "REPLICA_GROUP_ID", "TORCHELASTIC_RESTART_COUNT")
     if ACCELERATE_CONFIG_VARIABLE in os.environ or any(os.environ.get(name, "0") != "0" for name in counters):
         return

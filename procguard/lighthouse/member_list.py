@@ -148,6 +148,7 @@ class MemberList:
             member = slot.member
             if not member.has_exited:
                 member.step = max(member.step, exit_report.step)
+            # If the member has sent ``Leave`` before its exit, that message's reason remains.
             self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)

@@ -104,7 +104,7 @@ class Timers:
                 self.stop(timer, slot)
 
     def prolong_all(self, now: float, stalled_s: float) -> None:
-        """Extend all timers by the time for which the lighthouse itself was stalled."""
+        """After a stall of the lighthouse, extend each timer by twice that time, up to its full length."""
         self.leases.prolong_all(now, stalled_s)
         self.others.prolong_all(now, stalled_s)
 

@@ -4,8 +4,9 @@ Workers append directly to their files instead of writing to a pipe, so their lo
 supervisor hangs or is killed. Because a worker keeps its file open, the file is rotated in place rather than
 renamed; see ``log_file``.
 
-Rotation runs on its own thread, so that large copies do not delay failure detection. If the disk is full, old
-output is discarded and the workers keep running.
+Rotation runs on its own thread, so that large copies do not delay failure detection. It checks a file again
+when that is expected to reach its limit, and at least once per second. If the disk is full, old output is
+discarded and the workers keep running.
 """
 
 from __future__ import annotations
@@ -84,6 +85,7 @@ class LogFiles:
             writer: For a worker that is already running, its ``(pid, fd)`` for this file.
         """
         file = self._file(path)
+        # A *run* is one process's output. ``tail`` omits what the file held before a new process.
         file.begin_run(descriptor, writer)
         file.bytes_max = bytes_max
         file.backups = backups
@@ -148,9 +150,9 @@ class LogFiles:
             files = list(self._files.values())
         pause_s = CHECK_INTERVAL_S
         for file in files:
-            if file.bytes_max is None:
+            if file.bytes_max is None:  # it was read or forwarded, but not passed to ``add``
                 continue
-            file.reconcile()
+            file.reconcile()  # finishes an interrupted rotation, and detects other programs' changes
             size = size_of(file.path)
             grown = size - file.size_seen
             if size > file.bytes_max:

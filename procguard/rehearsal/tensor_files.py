@@ -1,4 +1,9 @@
-"""Checksums the tensors in a file, without importing or calling anything that its pickle names."""
+"""Checksums the tensors in a file, without importing or calling anything that its pickle names.
+
+A rehearsal uses this to compare the files that a script writes with and without faults. Equal tensors can be
+stored as different bytes, so it compares their values. The top-level numbers of a ``torch.save`` file, such
+as an epoch, are compared too.
+"""
 
 from __future__ import annotations
 

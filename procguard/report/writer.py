@@ -10,6 +10,9 @@ keeps the record in memory and runs this thread, but only one, the *writer*, sto
 
 If A is lost, B becomes the writer. With replicas, the lighthouse appoints it. Without replicas, it takes a
 lease on the stored record (see ``writer_takeover``).
+
+``_launch.builder`` builds the record in memory. ``_stored`` is its stored copy, whose ``serial`` numbers the
+writes. ``Recorder`` sets ``_launch.is_orphaned`` on a spare that no longer sees the job running.
 """
 
 from __future__ import annotations

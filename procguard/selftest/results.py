@@ -86,6 +86,7 @@ def judge_fault(mode: str, fault: Fault, commits: Sequence[Commit], reference: S
     # A job that loses its state still reaches the right weights, by training again.
     if any(commit.step == 1 for commit in after):
         return Row(mode, fault.name, "failed", f"{detail}, training started over")
+    # These faults must lose no step: a preempted job saves its last one, and a surviving replica has it.
     if repeated and (fault.name == PREEMPTION or (mode == REPLICAS and fault.name != KILL_ALL)):
         return Row(mode, fault.name, "failed", f"{detail}, expected none")
     return _judge_weights(mode, fault.name, detail, after, reference)

@@ -2,6 +2,8 @@
 
 Any rank of any replica may see the outliers, and another process deletes checkpoints, so the record is a
 file in the checkpoint directory.
+
+Outliers may have harmed the weights, so ``directory.pruning`` calls ``latest_run`` before it deletes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Socket helpers and the handshake format for the TCP connections (*links*) of a ring all-reduce.
 
 In the handshake, each side sends one fixed-size message, its *greeting*. The connecting rank sends HELLO, and
-the accepting rank replies with WELCOME or REFUSE. The ``rendezvous`` module drives this exchange.
+the accepting rank replies with WELCOME or REFUSE. If the quorum has a secret, HELLO and WELCOME are signed
+with it, to authenticate both ranks. The ``rendezvous`` module drives this exchange.
 
 Pass every socket to ``prepare_socket()`` and close it with ``close_link()``. Otherwise, a child process could
 keep a dead rank's connection open, and peers would not notice the failure.

@@ -1,6 +1,6 @@
 """``python -m ... OUTPUT SYSFS``: writes the state of each InfiniBand port, as JSON.
 
-Reading a state queries the adapter's firmware, which can block.
+Reading a state queries the adapter's firmware, which can block, so ``hardware`` runs this as a subprocess.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ def build_plan(line: CommandLine, environment: Mapping[str, str]) -> JobPlan:
         plan,
         script=(line.script, *line.arguments),
         has_default_stalled_restarts="stalled_restarts" not in line.given,
+        # If --from-slurm has chosen the forwarded signal, it requests a stop, also of an idle node.
         forwards_preemption=not line.options["replicas"]
         and line.raw_values.get("forward_signals") == FORWARDED_PREEMPTION,
     )
@@ -62,6 +63,7 @@ def _launch_config(line: CommandLine, environment: Mapping[str, str]) -> LaunchC
         raise UsageError(f"--rdzv-backend {backend!r} is not built in and requires --rdzv-endpoint")
     if backend == "c10d" and options["from_slurm"] and not options["rdzv_endpoint"]:
         backend = "static"  # Slurm provides the master address and the node ranks
+    # A single node then uses a local address and a free port.
     ignores_master = options["standalone"] or (most == 1 and options["master_port"] is None)
     same = {field.name: options[field.name] for field in fields(LaunchConfig) if field.name in options}
     return replace(

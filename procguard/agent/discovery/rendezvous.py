@@ -11,7 +11,7 @@ Each node of a job runs ``procguard-run --nnodes 2 --node-rank N --master-addr A
 That is the mode ``STATIC``. In ``ELECTED`` (torchrun's c10d backend), any launcher on the endpoint's host may
 start the lighthouse. ``DIRECTORY`` has no fixed address: ``HostingThread`` elects a node through the
 checkpoint directory. With ``--replicas``, the job's lighthouse already runs, so the nodes of one replica use
-it as an external one.
+it as an external one. ``SINGLE`` (one node) and ``TORCH`` (another torch backend) need no ``join_job``.
 
 Names that tell jobs apart:
 

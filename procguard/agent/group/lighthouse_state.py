@@ -3,6 +3,9 @@
 A *spare* waits to replace a lost node. A *mirror* is a copy of another node's snapshot in this node's memory.
 After this node has been a spare, or the number of nodes has changed, its mirrors may be outdated. They are
 then not reported until the workers have completed a step.
+
+From the reported mirrors, the lighthouse sees whether the job's state would survive without a silent node,
+which a spare may then replace sooner.
 """
 
 from __future__ import annotations

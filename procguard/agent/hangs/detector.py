@@ -14,7 +14,8 @@ In two cases, the timeout itself restarts them (``_choose_timeout``):
 - The workers are a replica that is *left behind*: the other replicas train without it. The timeout is then
   that of the script's ``Manager``.
 
-A ``Watchdog`` measures the idle time, which excludes declared pauses and times in which all workers wait for
+A *round* is one start of the workers. ``GroupLoop`` sets ``restart_obstacle`` and ``is_on_trial``. A
+``Watchdog`` measures the idle time, which excludes declared pauses and times in which all workers wait for
 peers. A timeout exceeds the longest known delay by ``GAP_FACTOR``.
 """
 

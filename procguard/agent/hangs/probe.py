@@ -76,6 +76,7 @@ def live_state(
             return state
         if state:
             found.append(state)
+    # ``groups`` is None if a process's collectives are unknown. A ``condition`` is why it did not answer.
     return max(
         found, key=lambda state: (state.groups is not None, bool(state.condition)), default=empty_state
     )
@@ -140,6 +141,8 @@ def _exception_fields(exception: dict[str, Any], *, is_leaving: bool) -> dict[st
     """Return ``error`` and ``stack`` for an exception that stopped the rank, and ``caught`` for another."""
     chain = list(_with_remote_frames(exception.pop("chain")))
     when = exception["when"]
+    # A communication error is only a symptom of another rank's failure or delay. An exception before it in
+    # the chain may be the real cause, so it is reported separately, as ``caught``.
     handled = list(takewhile(lambda link: not is_communication_error(link["error"]), chain))
     fields: dict[str, Any] = {}
     if len(handled) < len(chain):

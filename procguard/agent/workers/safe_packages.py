@@ -60,7 +60,7 @@ def package_patterns(names: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def preloaded(warm_restart: bool | Sequence[str] | None) -> tuple[str, ...] | None:
-    """Return the packages to preload in addition to the safe ones, or None if the user asked for none."""
+    """Return the packages to preload in addition to the safe ones, or None without ``--warm-restart``."""
     if not warm_restart:
         return None
     return package_patterns(warm_restart) if isinstance(warm_restart, Sequence) else ()

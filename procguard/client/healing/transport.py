@@ -225,7 +225,7 @@ class HTTPTransport:
         self.disallow_checkpoint()
         return _completed(state, held | from_neighbors)
 
-    recv_shared = recv_missing  # its name in release f66c57f3
+    recv_shared = recv_missing  # an earlier public name
 
     def _run(self, fetch: CheckpointFetch) -> Any:
         with self._lock:

@@ -1,7 +1,8 @@
 """The entry point of the *listener*, a process that sends a trainer's heartbeats and reports its exit.
 
 As a separate process, it is unaffected by the trainer's GIL. It must outlive the trainer, so it runs in its
-own session, ignores SIGINT, SIGTERM and SIGHUP, and holds none of the trainer's standard streams.
+own session, ignores the signals that a terminal or scheduler sends to the whole job, and holds none of the
+trainer's standard streams.
 
 The trainer spawns it with ``ListenerProcess``. The lighthouse's address is passed on the command line, any
 authentication keys through a pipe, and the rest of the configuration over an inherited socket.

@@ -12,7 +12,12 @@ features that all members support. ``_machine.round``, or ``_round``, is the lat
 accessors return it with a guarantee: ``_last_round`` that it exists, ``_current_round`` that it is in
 progress, and ``_formed_round`` that it has its quorum.
 
-The round after a rehearsal is *prestarted*: it has begun, but the loop has yet to call ``start_quorum``.
+A *rehearsal* here is a local dry run of a step, with which a joining replica warms up without stalling its
+peers. It is unrelated to ``--rehearse``. The round after it is *prestarted*: it has begun, but the loop has
+yet to call ``start_quorum``.
+
+A *quarantined* replica is one that the lighthouse has excluded as faulty. It runs *trial* steps alone, which
+never commit.
 """
 
 from __future__ import annotations
@@ -59,7 +64,7 @@ class Replica(StepDriver):
     def allreduce(self, buffers: Any, op: Any = "avg", *, on_lost: Callable[[], None] | None = None) -> Work:
         """Reduce arrays, tensors or DTensors in place across replicas. Thread-safe.
 
-        Spare (standby) replicas and healing replicas contribute zeros. The returned work never raises: after
+        Spare replicas and healing replicas contribute zeros. The returned work never raises: after
         a failure or timeout, ``should_commit`` returns False. By default, the collective works on a temporary
         copy, so a failure leaves the buffers unchanged.
 

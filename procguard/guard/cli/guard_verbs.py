@@ -195,7 +195,7 @@ def reload(*, config: str | None, socket: str | None, json_wanted: bool, timeout
         _print_json(outcome)
     else:
         _print_reload(outcome)
-    if outcome["troubles"]:
+    if outcome["troubles"]:  # an error message for each worker that could not be updated
         raise SystemExit(1)
 
 
@@ -218,6 +218,7 @@ def kill_workers(
         with _client(socket_path, timeout) as client:
             outcome = client.ask("kill", ids=list(names), signal=str(number))
     except UsageError as error:
+        # ``kill`` also evicts replicas, so a name that the guard does not know may be a replica's.
         if "no worker" not in str(error):
             raise
         raise UsageError(f"{error} (To evict a replica, specify --lighthouse)") from None
@@ -362,7 +363,7 @@ def logs(
     timeout: str,
 ) -> None:
     """Show a worker's recent stdout and stderr."""
-    from procguard.guard.cli.follow_logs import LogPrinter, follow_logs, log_paths  # imported lazily
+    from procguard.guard.cli.follow_logs import LogPrinter, follow_logs, log_paths
 
     with _client(find_guard(config, socket), timeout) as client:
         paths = log_paths(client, name, stream)

@@ -1,7 +1,8 @@
 """``ControlClient``: sends commands to a running guard (the process supervisor).
 
-The connection is reused across requests, and reopened if the guard has closed it, for example on a restart.
-Only read-only commands are retried automatically. Socket errors become user-facing messages.
+The connection is reused across requests, but the guard may have closed it, for example on a restart. A
+read-only command is then retried on a new connection, and any other fails. Socket errors become user-facing
+messages.
 """
 
 from __future__ import annotations

@@ -16,7 +16,10 @@ from procguard.process.health.events import Ended
 from procguard.system import proc
 
 REPORTED_EXIT_KINDS = FAILURES - {ExitKind.WATCHDOG}
-"""The exit kinds to report as a failure. A watchdog kill is excluded: the hang was already reported."""
+"""The exits to report as a failure: an error code, a signal, an OOM kill, or an unknown status.
+
+A watchdog kill is excluded, because the hang was already reported.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ take the task. Orphaned tasks go to the next worker that starts (see ``tasks.ass
 In a ``WorkerRecord``, ``wanted`` is None until a start or stop has been recorded. ``start_due`` is the time
 of a pending start, and ``left_out`` the reason why the worker is not restarted, which may be that it has
 finished. A *view* combines the record with the process state. ``update_anyway`` applies a change even if it
-cannot be saved.
+cannot be saved. Moving a task needs ``update_if_saved``, because a crash must not forget its new owner.
 """
 
 from __future__ import annotations

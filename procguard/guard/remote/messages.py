@@ -4,8 +4,9 @@ A *launcher* (``procguard-worker``) runs one worker for the guard, usually on an
 startup and after each guard restart. It then long-polls the guard with heartbeats to receive commands. When a
 worker event occurs, it immediately sends an extra heartbeat on a second connection.
 
-Delivery is exactly once, even across crashes. Events and commands have sequence numbers, and log data has
-byte offsets. Each side resends unacknowledged data and drops duplicates.
+Events and commands have sequence numbers, and log data has byte offsets. Each side resends unacknowledged
+data and drops duplicates. After its own crash, a launcher repeats an unfinished start or stop, but fails an
+unfinished signal command, which may have run.
 
 Unknown fields are ignored. Timestamps are Unix seconds and are never compared across machines.
 """

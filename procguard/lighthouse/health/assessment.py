@@ -74,7 +74,11 @@ def healing_replicas(
 
 
 def assess(job: Job, now: float) -> Assessment:
-    """Return the job's current health. A pause or a heal takes precedence over a stall."""
+    """Return the job's current health.
+
+    A declared pause or a progressing heal explains why no step commits, so it takes precedence over a stall.
+    With ``pauses_stall_detection``, ``HealthMonitor`` also deducts its time from the gap between commits.
+    """
     progress = job.health.progress
     if not any(member.live for member in job.members.values()):
         return _assess_without_members(job)

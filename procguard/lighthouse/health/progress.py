@@ -2,6 +2,10 @@
 
 The lighthouse (the quorum server) learns of commits from heartbeats and quorum requests, so timestamps are
 accurate to one heartbeat interval. A *run* lasts until the job finishes or has no replicas left.
+
+``HealthMonitor`` sets ``configured_size`` and ``commits_at_last_join``. The first steps after a join may be
+slow, so they count as warm-up. ``hangs`` raises ``longest_job_idle_s``, so that a common delay, such as an
+evaluation, evicts no replica.
 """
 
 from __future__ import annotations

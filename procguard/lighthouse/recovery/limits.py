@@ -1,7 +1,8 @@
 """Follows an incident, and decides how long the job keeps trying.
 
 An *incident* begins with a failure, and ends when training reaches a new step. The default limits on restarts
-apply only once it has lasted for the *retry period*: as long as the job has trained, up to ``RETRY_S_MAX``.
+apply only once it has lasted for the *retry period*: as long as the job has trained, up to ``RETRY_S_MAX``. A
+long job therefore outlasts an outage of its data, while a new script with a bug fails soon.
 
 An *attempt* is one start of the workers. It is *stepless* if it completes no step, and *stalled* if it gets
 no further than an earlier attempt. ``policy.decide`` adds each attempt to the immutable ``JobHistory``, and
@@ -67,6 +68,7 @@ def with_failure(before: JobHistory, report: AttemptReport, restart_count: int) 
     )
     if restart_count and reports_progress and not has_advanced:
         incident = incident._replace(stalled_restarts=incident.stalled_restarts + 1)
+    # After several of these, ``policy`` suspects the snapshot, and gives the last attempt an older state.
     if report.has_resumed and report.last_step is None:
         incident = incident._replace(failed_resumes=incident.failed_resumes + 1)
     return history._replace(incident=incident)

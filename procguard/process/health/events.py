@@ -1,7 +1,7 @@
 """The inputs (events) and outputs (effects) of the state machine that tracks a worker's health.
 
-Strings such as ``READY=1`` are messages of systemd's sd_notify protocol, which workers may send to the guard
-(ProcGuard's process supervisor).
+That machine is ``guard.monitoring.rules.WorkerHealth``. Strings such as ``READY=1`` are messages of systemd's
+sd_notify protocol, which workers may send to the guard (ProcGuard's process supervisor).
 """
 
 from __future__ import annotations

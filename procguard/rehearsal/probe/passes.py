@@ -1,4 +1,8 @@
-"""Notices the batches that the script loads, and the beginnings of its epochs."""
+"""Notices the batches that the script loads, and the beginnings of its epochs.
+
+``tracer`` records both with each *update* (optimizer step), so that the rehearsal can compare the data, and
+inject faults at an epoch's boundary. ``idle_checkpointer`` calls ``declare_epoch``.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,8 @@ class Passes:
 
     An epoch is one of ``Checkpointer.epochs``, or else a pass over the ``DataLoader`` that trains.
 
-    That loader is the one that was read last before an update, which a validation loader never is.
+    That loader is taken to be the one that was read last before an update, so that validation between
+    two steps begins no epoch.
 
     Attributes:
         batch: a checksum of the last batch, or 0.

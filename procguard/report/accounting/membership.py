@@ -12,6 +12,8 @@ Had all replicas crashed, the quorum might be at step 90, which makes ten steps 
 
 A *member* is a replica that is training. A job without replicas has one member, whose name is empty, and
 which joins at every restart. Each lighthouse has its own *feed* of events, and the current one's is the last.
+
+A *dropout* is the loss of a member. ``interruptions`` then sets ``pause.needs_quorum``.
 """
 
 from __future__ import annotations

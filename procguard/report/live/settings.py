@@ -26,7 +26,8 @@ class Contact(NamedTuple):
 class Monitoring:
     """The launcher's settings for its dashboard and its webhook.
 
-    A setting is *inherited* if it comes from a lighthouse's environment variable.
+    A setting is *inherited* if it comes from a lighthouse's environment variable. The lighthouse may then
+    serve that port or post to that webhook itself, which the launcher must not duplicate.
 
     Attributes:
         name: the job's name, unless its lighthouse has a meaningful one.

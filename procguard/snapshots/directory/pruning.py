@@ -2,6 +2,8 @@
 
 Writers put their files into ``STAGING``, under names of the form ``STEP-SNAPSHOT``, until the checkpoint is
 complete and *published*. A bucket (``CommitLayout``) publishes by creating an object that names the files.
+
+``publishing`` calls ``_prune`` after it has published a checkpoint.
 """
 
 from __future__ import annotations

@@ -142,6 +142,7 @@ class _Converter:
 
 
 def _with_compiled(key: str, compiled: list[str]) -> str:
+    """Put back the prefix of each module that ``torch.compile`` wraps, which Lightning keeps in its keys."""
     for prefix in sorted(compiled, reverse=True):  # inner modules first
         if key.startswith(prefix):
             key = prefix + _COMPILED + key.removeprefix(prefix)

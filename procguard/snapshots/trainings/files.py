@@ -41,7 +41,7 @@ def training_numbers(job: Location) -> list[int]:
 
 
 def read_identity(directory: Location) -> Identity | None:
-    """Return a training's identity, or None if it has none, as with release c66d7425. Raises ``OSError``."""
+    """Return a training's identity, or None if it is missing or damaged. Raises ``OSError``."""
     try:
         content = storage_at(directory).read(IDENTITY_FILE, BYTES_MAX)
         return msgspec.json.decode(content, type=resolved(Identity))

@@ -62,7 +62,7 @@ class Webhook:
         """Queue an event for delivery. ``on_done`` learns on another thread whether it was accepted.
 
         The ``text`` field is escaped for Slack, and an unescaped copy is added as ``plain_text``.
-        Discord shows ``content``.
+        Discord shows ``content``. If the queue is full, the event is dropped without a call of ``on_done``.
         """
         if isinstance(text := event.get("text"), str):
             # Slack reads <...> as a mention or a link even if formatting is off.

@@ -110,7 +110,7 @@ class ZmqLighthouseTransport:
         self._allow_list_checked_at = time.monotonic()
         curve_options = keys.server_options() if keys else None
         self._router = open_socket(self._context, zmq.ROUTER, ROUTER, curve_options)
-        # A *guest* is a client without the job's key. It may read the status, but cannot subscribe.
+        # A *guest* is a client without the job's key. It may send read-only requests, but not subscribe.
         self._admits_guests = keys is not None and keys.admits_guests
         if self._admits_guests:
             self._router.set(zmq.ZAP_DOMAIN, GUEST_DOMAIN)

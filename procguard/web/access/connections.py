@@ -1,7 +1,7 @@
 """Limits the number of HTTP connections, and times out slow clients.
 
-The server shares a process with the supervisor, which needs file descriptors for its workers. Excess
-connections are therefore closed immediately, before any TLS handshake.
+In the guard (the process supervisor), the server shares a process that needs file descriptors for its
+workers. Excess connections are therefore closed immediately, before any TLS handshake.
 """
 
 from __future__ import annotations

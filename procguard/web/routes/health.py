@@ -76,6 +76,7 @@ class HealthRoutes:
         """Get metrics in Prometheus format."""
         guard = await self._snapshots.get() if self._snapshots else None
         snapshot, _, job = await self._lighthouse.snapshot_result()
+        # A job can regain lost steps, but Prometheus would take a falling counter for a reset.
         if snapshot is not None:
             snapshot = snapshot._replace(jobs=tuple(map(self._losses.without_refunds, snapshot.jobs)))
         if job is not None:

@@ -2,7 +2,8 @@
 
 ``scope.patch`` calls each wrapper below with the job's ``Runs`` and the original method. ``runs.ledger``
 remembers the job's directories and event files across restarts. A new writer reads the earlier files, and
-drops each event whose step and tags they already have.
+drops each event whose step and tags they already have, so that the steps that a restart repeats appear once.
+The package's ``__init__`` calls the ``patch_*`` functions.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ def _keep_default_directory(runs: Runs, original: Method, writer: Any, *args: An
     with tolerating_errors(TRACKER):
         runs.ledger.set(key, getattr(writer, "log_dir", None) or writer.logdir)
         reference = weakref.ref(writer)
+        # ``close()`` clears ``all_writers``. After a resume, a new writer must not continue a closed one.
         runs.has_ended[key] = lambda: getattr(reference(), "all_writers", None) is None
 
 
@@ -75,6 +77,7 @@ def _open(event_type: Any, runs: Runs, original: Method, writer: Any, *args: Any
             if os.path.dirname(event_file) == directory
         ]
         runs.ledger.add_file(TRACKER, path)
+        # A resume does not repeat the steps before its snapshot, so their events must be on disk.
         runs.flush_before_snapshot[writer] = _flush
         runs.history_by_writer[writer] = runs.history(
             f"{TRACKER} {directory}", _identities_in(earlier, event_type)

@@ -13,7 +13,7 @@ _log = logging.getLogger(__name__)
 class JobConsole:
     """Prints each message once per node.
 
-    All ranks make the same calls. The first rank of each node carries them out.
+    Except for ``update``, all ranks make the same calls. The first rank of each node carries them out.
     """
 
     def __init__(self, memory: SnapshotMemory, rank: int) -> None:

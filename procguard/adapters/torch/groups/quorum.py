@@ -3,6 +3,9 @@
 A quorum *ends* on an abort, a timeout, a peer failure or a reconfiguration. One thread may complete a *task*
 (a pending collective) while another ends the quorum. Only the one that claims the task may set its future and
 write to the caller's tensors.
+
+The base class ``GroupQuorum`` keeps the pending tasks and the ``error``. It has ``register``, ``claim`` and
+``end``, which calls ``_fail``.
 """
 
 from __future__ import annotations
@@ -68,7 +71,8 @@ class TorchQuorum(GroupQuorum):
     def submit(self, task: Task, check: Future[Any] | None = None) -> WaitHandles:
         """Start a collective. Its future fails immediately if the quorum has ended.
 
-        The result is delivered only after ``check`` has succeeded. The check must fail if the quorum ends.
+        The result is delivered only after ``check`` has succeeded. With it, ``group`` verifies that a peer
+        has announced the same collective. The check must fail if the quorum ends.
         """
         self.register(task)
         return self.launch(task, check)

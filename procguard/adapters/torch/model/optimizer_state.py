@@ -73,6 +73,8 @@ def load_optimizer_state(
     owners = optimizers_in(optimizer)
     states = _states_by_owner(owners, state, converted)
     groups = [list(owner.param_groups) for owner in owners]
+    # Inside ``with adopted``, the optimizer keeps suitable tensors instead of copying them, so that loading
+    # needs no more device memory than training. bitsandbytes' *paged* state stays paged for that reason.
     adopted = AdoptedTensors()
     for owner, saved in zip(owners, states, strict=True):
         if is_paged(owner):

@@ -27,7 +27,8 @@ def exit_if_warm_start_differs(
 
     Call on all ranks at the end of the repeated step. The launcher then retries the attempt cold.
     """
-    # The report excuses a difference that the fault may have caused. So may the warm start.
+    # The resume check excuses a difference as ``uncertain`` if the fault may have caused it. It counts here,
+    # because the warm start may be the cause as well.
     step_differs |= any(
         name in comparison.uncertain for comparison in by_rank for name in (GRADIENTS, UPDATE, WEIGHTS)
     )

@@ -61,6 +61,8 @@ class LightningSettings:
 
     def schedules(self) -> Schedules:
         trainer = self._trainer
+        # These decide the number of steps. If one has changed, a resume restores only the base rates of the
+        # saved schedule's arguments, so that the schedule fits the new length.
         length = [
             trainer.max_steps,
             trainer.max_epochs,

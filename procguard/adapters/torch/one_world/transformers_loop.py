@@ -22,6 +22,8 @@ A resume at batch 40 of epoch 3 has three stages, during which ``session.is_resu
    had seen inside ``fetching``.
 
 The Trainer's *own* resume is ``resume_from_checkpoint``, which a script may use as well.
+
+The subclasses are in ``transformers_single`` (up to Transformers 5.2) and ``transformers_split``.
 """
 
 from __future__ import annotations
@@ -463,6 +465,7 @@ class Loop:
             self._session.step_ended(step)
 
     def _begin_step(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        # A step that has bypassed the wrappers above has no known data position.
         if not self._has_fetched or self._loader is None:
             raise self._replaced_loop_error()
         return original(*args, **kwargs)

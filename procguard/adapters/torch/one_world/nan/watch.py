@@ -76,7 +76,7 @@ class NanWatch:
         self._snapshots = snapshots
         self._state = state
         self._topic = f"NaN {snapshots.directory.path.name}"
-        self._has_saved_state = step > 0
+        self._has_saved_state = step > 0  # without one, the job cannot go back
         self._scan = WeightScan(self._trained_parameters)
         self._checked = _Checked(step, may_save=True)
         stored = ranks.gather(None if ranks.rank else self._stored())[0]
@@ -89,6 +89,7 @@ class NanWatch:
         if retries and earlier is not None and step < earlier.step:
             gradients = OwnGradients(state.model.model, self._trained_parameters())
             self._trace = _GradientTrace(gradients, last_step=earlier.step)
+        # An earlier attempt has accepted this NaN and saved it. Going back cannot help, so checks are off.
         self._has_resumed_with_nan = self.rules.accepted is not None
         if self._has_resumed_with_nan:
             self._warn()

@@ -2,6 +2,7 @@
 
 To *draw* an epoch is to run the sampler to its end, with seeds that depend only on the job's seed and the
 epoch. All ranks therefore get the same indices. ``ElasticSampler`` then looks up each batch by its position.
+Only a very long ``RandomSampler`` with replacement is drawn in blocks instead.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A discarded step may give ``grad`` to a parameter that had none, and ``zero_grad(set_to_none=False)`` only
 zeroes that gradient. Weight decay and momentum would then change the parameter even if no step used it.
+
+The wrapper in ``ddp`` calls ``mark`` after a reduction, in case its step is discarded. With a single process,
+it does so only after a discard. A commit clears the marks. Otherwise, the next step's ``drop`` removes the
+marked gradients that its backward pass has not produced again.
 """
 
 from __future__ import annotations

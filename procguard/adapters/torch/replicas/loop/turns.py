@@ -2,6 +2,9 @@
 
 A restarted GAN replica begins with the discriminator, even if its peers are about to train the generator. If
 the two models had the same shapes, their gradients would silently be averaged together.
+
+The optimizer wrapper in ``gradients.optimizer`` calls ``check`` before the commit, and
+``resync_after_mismatch`` after it.
 """
 
 from __future__ import annotations

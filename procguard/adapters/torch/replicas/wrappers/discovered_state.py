@@ -4,9 +4,9 @@ To *heal* is to copy state to a replica that is behind.
 
 An optimizer holds no reference to its schedulers, so they are discovered with ``gc.get_referrers``.
 
-That search is slow, so it runs only at the start, when loaded state has no owner yet, and when the learning
-rate changes for no known reason. The script steps these schedulers itself, even after a discarded step. Each
-step therefore begins with a snapshot, to which ``undo`` returns.
+That search is slow, so it runs only at the start, when loaded state has no owner yet, when a known scheduler
+is gone, and when the learning rate changes for no known reason. The script steps these schedulers itself,
+even after a discarded step. Each step therefore begins with a snapshot, to which ``undo`` returns.
 
 In each step, the calls are ``before_step``, ``step_began``, ``before_update`` and ``step_ended``.
 ``PreparedStep`` makes the third call, and the Manager the others. A scheduler's ``last_epoch`` counts its

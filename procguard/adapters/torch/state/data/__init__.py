@@ -20,7 +20,7 @@ The modules are:
 - ``replay``: repeats them. ``caveats``: why that may not be exact.
 - ``other_loaders``: the persistent workers of the rest.
 - ``tracker``: follows one ``DataLoader``. ``workers``: its counterpart in the loader's worker processes.
-  ``worker_changes``: what a dataset changes there.
+  ``worker_changes``: what a dataset changes there. ``worker_log``: the states that the workers send back.
 - ``streams``: reads an ``IterableDataset`` and returns it to a batch, with ``stream_members`` and
   ``stream_variables``. ``stream_log``: its counterpart in the main process.
 - ``dispatch``: streams that rank 0 reads for all ranks.

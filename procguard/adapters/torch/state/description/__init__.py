@@ -1,6 +1,6 @@
 """Describes the live model for ``procguard checkpoints export``, without changing or running it.
 
-These modules import no framework, start no collective, and use no network.
+These modules import no framework besides PyTorch, start no collective, and use no network.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ def loss_scaler_of(optimizers: Sequence[Any]) -> Any:
 
 
 def rename_fabric_parameters(state: dict[str, Any], model: ModelState) -> None:
-    """Release 13b36b59 kept Fabric's wrapper, and stored its prefix in the names of optimizer state."""
+    """Remove the prefix of Fabric's wrapper, which older checkpoints have in their optimizer state."""
 
     def rename(name: Any) -> Any:
         is_unknown = isinstance(name, str) and name not in model.parameters

@@ -10,6 +10,9 @@ prefetching wrapper holds one more, and the workers are loading another four. Th
 The *replay* after a restart makes draws 0 to 9 without loading samples (``is_skipping``), and yields a dummy
 (*placeholder*) for each. A *stream* (an ``IterableDataset``) has no indices, so ``StreamLog`` keeps its
 position.
+
+``LoaderTracker`` sets ``turns``, and counts ``placeholders_left`` down. There are fewer placeholders than
+skipped draws if the pass began in an earlier epoch.
 """
 
 from __future__ import annotations
