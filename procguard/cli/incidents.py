@@ -106,6 +106,7 @@ def summary(job: JobView) -> str:
         if job.health.stalled_s:
             parts.append(f"The job was stalled for {format_duration(job.health.stalled_s)}")
         return ". ".join([*parts, f"Goodput over {observed} was {format_goodput(job.health.goodput)}."])
+    # An older lighthouse reports no goodput, but the share of the time that was spent training.
     if not cost.steps_lost and cost.seconds_lost < 0.001:
         return f"{who}. Nothing was lost in {observed} of training."
     return (

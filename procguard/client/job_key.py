@@ -56,7 +56,7 @@ def store_job_key(directory: Location, keys: MemberKeys) -> None:
     with suppress(PermissionError):  # the key of another user's earlier job
         stored = read_job_key(directory)
     is_stored = stored is not None and stored.public == keys.public
-    if not isinstance(directory, Path):
+    if not isinstance(directory, Path):  # a bucket, which has no file permissions
         if not is_stored:
             storage_at(directory, STORAGE_RETRY_S).put(JOB_KEY_FILE, content)
         return

@@ -80,7 +80,8 @@ def _can_request_finish(history: RunHistory) -> bool:
     """Whether all ranks would stop at the same step if SIGUSR1 were sent now.
 
     Each rank stops at the next multiple of ``END_EVERY_STEPS``. A signal sent close to step 100, for example,
-    could stop one rank at step 100 and another at step 150.
+    could stop one rank at step 100 and another at step 150. Replicas of one rank need no such care, because
+    their all-reduce shares the request to stop.
     """
     return history.ranks == 1 or history.step % END_EVERY_STEPS < END_EVERY_STEPS // 4
 

@@ -1,4 +1,7 @@
-"""A wrapper for ``sys.exit`` and its relatives, whose status Python does not show to exit handlers."""
+"""A wrapper for ``sys.exit`` and its relatives, whose status Python does not show to exit handlers.
+
+``client.script_exit`` and ``hook.exceptions`` install it.
+"""
 
 from __future__ import annotations
 

@@ -24,8 +24,8 @@ def is_installed(path: str) -> bool:
 def unlisted_package(path: str, patterns: Iterable[str]) -> str:
     """Return the name of the package in ``site-packages`` that contains ``path``, unless it is allowlisted.
 
-    ``patterns`` is the allowlist, with globs such as ``torch*``. Returns an empty string for allowlisted
-    packages and for files outside ``site-packages``.
+    ``patterns`` is the allowlist of packages that a warm restart may preload, with globs such as ``torch*``.
+    Returns an empty string for allowlisted packages and for files outside ``site-packages``.
     """
     match = _PACKAGE.match(path)
     return match[1] if match and not any(fnmatchcase(match[1], pattern) for pattern in patterns) else ""

@@ -10,6 +10,9 @@ failure notifications and sends heartbeats on the rank's behalf.
 A *standing quorum* is reused across steps, so its members send no quorum requests.
 
 ``TRANSITIONS`` covers every state change that a client can cause. Any other change fails an assertion.
+
+Other modules set most fields. ``join_requests`` creates members and slots, ``leases`` makes them suspect or
+alive again, ``member_list`` ends them, and ``quorum.requests`` stores their requests and quorums.
 """
 
 from __future__ import annotations
@@ -446,6 +449,7 @@ class Job:
         """Update the job's health statistics after a member has failed or left."""
         progress = self.health.progress
         quarantine = member.health.quarantine
+        # A quarantined member is outside the quorum, so its end does not disrupt training.
         if quarantine is not None:
             quarantine.incident.ended_at = now
         elif self._is_in_last_quorum(member):

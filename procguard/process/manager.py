@@ -6,7 +6,7 @@
 
 Methods may be called from any thread, and block until done unless documented otherwise. Commands for the same
 worker are queued and run in order. A single event loop thread does the work, and detects exits immediately
-through pidfds.
+through pidfds. This class passes each command to a ``Worker``, which starts and signals the processes.
 
 ``ProcessManager`` does not restart workers automatically, assign tasks, or check health. It installs no
 signal handlers and never reaps the application's other child processes.

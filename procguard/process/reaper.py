@@ -47,6 +47,7 @@ class Reaper:
 
     def add(self, token: str) -> None:
         """Register a worker's token with the reaper. Call this before starting the worker."""
+        # The prefix identifies the worker, so each start replaces the token of that worker's previous start.
         self._tokens[token[:KEY_LENGTH]] = token
         if self._process is None:
             self._start()

@@ -1,8 +1,8 @@
 """Reads a run's output files into a form that does not depend on the run's time or directory.
 
-A rehearsal compares these files between runs. Values and lines that look like times are set apart, and a file
-that consists mostly of times is a *log*, which is not compared. A value that begins with ``CHECKSUM`` stands
-for a tensor or for raw bytes.
+A rehearsal compares these files between runs. Values and lines that look like times are set apart, and never
+count as a difference. A *log* is not compared at all. It is a file that consists mostly of times, is named
+like a log, or is unreadable. A value that begins with ``CHECKSUM`` stands for a tensor or for raw bytes.
 """
 
 from __future__ import annotations

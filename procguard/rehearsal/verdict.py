@@ -6,6 +6,9 @@ difference.
 
 A run's ``faults`` is the number of faults that were injected. A second reference shows what varies even
 without a fault. ``{out}`` is the placeholder in the user's command for each run's own output directory.
+
+Without a difference, the outcome is still inconclusive if the job never resumed, if the references disagree
+in their weights or length, or if files with tensors have other names in each run.
 """
 
 from __future__ import annotations

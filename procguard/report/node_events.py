@@ -33,7 +33,10 @@ class EventReader:
         self._seen: set[str] = set()
 
     def read(self, storage: Storage, since: float, *, only_failures: bool, prunes: bool) -> list[NodeEvent]:
-        """Return new events. With ``prunes``, delete those of the launches before ``since``."""
+        """Return new events. With ``prunes``, delete those of the launches before ``since``.
+
+        A preempted job passes ``only_failures``, because it has no time to read the departures of all nodes.
+        """
         suffixes = (".failure",) if only_failures else (".failure", ".departure")
         names = {name for name in storage.names(REPORT_DIRECTORY) if name.endswith(suffixes)}
         events = []

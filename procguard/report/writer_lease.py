@@ -1,7 +1,8 @@
 """Decides which node stores the record of a job without replicas while its writer is lost. Does no I/O.
 
 Each round appoints a writer, but without a replacement node no round forms. The stored record then serves as
-a lease: any node of the attempt continues it once it has expired, and yields if another node writes it.
+a lease: any node of the attempt continues it once it has expired, and yields if another node writes it. The
+*record* is the data of the job's report, and ``writer_takeover`` applies these rules.
 """
 
 from __future__ import annotations

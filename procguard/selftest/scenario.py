@@ -140,7 +140,7 @@ class _Trial:
         with self._training(plan):
             self._await_all_workers(plan.timed_from)
             preemption.end = len(job.commits)
-            if self._mode == AUTO:
+            if self._mode == AUTO:  # its step time is not comparable
                 return
             for phase in ("eager",) if plan.compile_backend == "none" else ("eager", "compiled"):
                 self._begin(phase)

@@ -22,6 +22,7 @@ TOLERANCE = 0.05
 LOW_PRECISION_TOLERANCE = 0.6
 """In bfloat16, another order of summation can change a deep network's gradients by a third."""
 SCALED_SHARE = 0.95
+"""Gradients count as scaled if the change of their norm explains this share of their difference."""
 RANKS_LISTED = 8
 
 # A *distance* is a relative difference: 0 for equal values, or else a positive number or one of these.

@@ -2,6 +2,10 @@
 
 ``lighthouse.page_process`` runs it as ``python -m procguard.web.lighthouse_page OPTIONS_JSON``. It exits on
 SIGTERM, and is killed if its parent dies, so that a restarted parent can reuse the port.
+
+For ``procguard-run``, ``report.live.dashboard`` passes an *account* instead of a lighthouse's address. That
+is the file in which the launcher summarizes its job. ``listener`` is a socket that the parent has already
+bound.
 """
 
 from __future__ import annotations

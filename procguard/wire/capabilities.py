@@ -21,6 +21,7 @@ class AddedValue(NamedTuple):
 
 
 ADDED_VALUES: list[AddedValue] = []
+"""While this is empty, ``downgrade`` changes nothing."""
 
 
 def downgrade(value: Any, level: int) -> Any:

@@ -144,6 +144,7 @@ class _Patches:
         @wraps(original_fit)
         def fit(trainer: Any, *args: Any, **kwargs: Any) -> Any:
             if self._is_one_world():
+                # Choose the devices again if the Trainer would ignore the launcher's other ranks.
                 _one_world("lightning").use_all_ranks(trainer)
             return original_fit(trainer, *args, **kwargs)
 
@@ -176,6 +177,7 @@ class _Patches:
                         if framework == "lightning" and training is not None and training.number:
                             from procguard.adapters.auto.lightning_best_models import keep_best_models
 
+                            # A later training may replace these files, which a restart needs again.
                             keep_best_models(trainer, training)
                         return result
                 if framework == "transformers" or trainer.state.fn == "fit":  # not an evaluation

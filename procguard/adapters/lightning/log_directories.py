@@ -23,7 +23,7 @@ class LogDirectories:
         self._is_auto_versioned = [not has_version(logger) for logger in self._loggers]
         self._began_at = time.time()
         self.has_committed = False
-        """Whether this process has committed a step. Logs from before the first commit can be discarded."""
+        """Set by ``ProcGuardStrategy`` at this process's first commit. Earlier logs can be discarded."""
 
     def state_dict(self) -> list[int | str]:
         return [logger.version for logger in self._loggers]

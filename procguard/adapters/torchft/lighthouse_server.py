@@ -43,7 +43,7 @@ SHUTDOWN_TIMEOUT_S = 5.0
 
 
 class LighthouseServer:
-    """A lighthouse that runs until ``shutdown`` is called or the program exits.
+    """A lighthouse that runs until ``shutdown`` is called, it is garbage collected, or the program exits.
 
     Args:
         bind (str): Address to listen on, such as ``[::]:29510``. Port 0 selects a free port. Failure

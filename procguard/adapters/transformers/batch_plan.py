@@ -10,6 +10,7 @@ torchrun job with all launched ranks. That fixes the global batch. The first mat
 
 TRL's ``GRPOTrainer`` repeats each batch of prompts, and keeps its completions between the repetitions. They
 must therefore stay in one *lane*, the data that one replica would have under torchrun (see ``sample_order``).
+If ``_prompts_need_lanes`` finds no such need, the prompts count as any other sampler.
 """
 
 from __future__ import annotations
@@ -37,11 +38,14 @@ from procguard.errors import UsageError
 class BatchPlan:
     """The choice for one ``train`` call. The constructor is a collective of the replica's ``ranks``.
 
+    ``matches_torchrun`` is True under ``auto_prepare``.
+
     Attributes:
         loader: the script's loader, without any division among ranks.
         order: replaces that loader's batch sampler, unless it is None.
         global_batch_size: the samples per step, or None if that depends on how many replicas are alive.
-        single_replica_error: why the data cannot be divided among replicas, if it cannot.
+        single_replica_error: why the data cannot be divided among replicas, if it cannot. ``TrainingData``
+            raises it if the job has several replicas.
     """
 
     def __init__(

@@ -47,6 +47,9 @@ def lane_divisors(batches: list[Any], lanes: list[int], count: Callable[[list[An
 def scaled_loss(accelerator: Any, factor: float, replicas: int) -> Iterator[None]:
     """Multiply each loss by ``factor``, and let ``num_processes`` count the ranks of ``replicas`` replicas.
 
+    ``ProcGuardTrainer`` shows the model the counts that it would get under torchrun with all replicas alive.
+    ``factor`` makes up for the real ones: it is 1/2 while this replica does the work of two.
+
     Accelerate's collectives take their size from ``PartialState``, which does not change.
     """
     backward = accelerator.backward

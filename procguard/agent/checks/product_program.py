@@ -11,7 +11,7 @@ import torch
 
 SIZE = 2048
 INNER_SIZE = 256
-"""Sums of 256 terms from -1 to 1 are exact in every floating-point format, in any order."""
+"""Sums of 256 terms from -1 to 1 are exact in float16 and float32, in any order, so any error is a fault."""
 REPEATS = 2
 BLOCK = 128
 

@@ -55,6 +55,7 @@ def _is_one_replica(plan: JobPlan, environment: Mapping[str, str]) -> bool:
         settings = TrainerSettings.read(environment)
     except ProcGuardError:  # the workers report it, if they use these settings
         return False
+    # If the launcher has a rendezvous, the lighthouse's address may be meant for that, and proves no replica.
     is_rendezvous = bool(plan.rdzv_endpoint) or plan.rdzv_backend == "procguard"
     return not plan.replicas and bool(settings.group or (settings.lighthouse and not is_rendezvous))
 

@@ -153,7 +153,8 @@ class EmbeddedLighthouse:
     def wait_for_nodes(self, exc_type: type[BaseException] | None) -> None:
         """Wait until the other nodes of a rendezvous have left, unless this one exits on a stop signal."""
         is_interrupted = exc_type is not None and issubclass(exc_type, (SignalException, KeyboardInterrupt))
-        # Keep the lighthouse up until the other nodes have received the job's result.
+        # Keep the lighthouse up until the other nodes have received the job's result. They may still be
+        # training, so the wait is unlimited unless this node exits with an exception.
         while exc_type is None and self._has_running_nodes():
             time.sleep(10 * POLL_S)
         until = time.monotonic() + (0.0 if is_interrupted else LEAVE_TIMEOUT_S)
@@ -202,6 +203,8 @@ def warn_off(address: Address, launch: str, command: str) -> None:
     deadline = time.monotonic() + WARN_OFF_TIMEOUT_S
     while (left_s := deadline - time.monotonic()) > 0:
         answer = visit(address, left_s, launch=launch, command=command, rank=0)
+        # The lighthouse compares ``command`` with its owner's, so retry until the owner is ``present``. With
+        # another ``launch``, this job's nodes can tell without help that it is not their lighthouse.
         if answer is None or answer.present or answer.launch != launch:
             return
         time.sleep(POLL_S)

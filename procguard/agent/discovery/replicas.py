@@ -1,7 +1,8 @@
 """Connects a job with ``--replicas`` to its embedded lighthouse, which node 0 starts if it has an address.
 
 ``node.launcher`` calls this module. The *lease* is the record in the checkpoint directory that names the
-lighthouse's host, and finally the job's outcome.
+lighthouse's host, and finally the job's outcome. Without a fixed address, the nodes compete for the lease,
+and the winner's ``HostingThread`` starts the lighthouse.
 """
 
 from __future__ import annotations

@@ -122,7 +122,7 @@ class GroupLoop:
         self._inbox: Queue[object] = Queue()
         self._outcome: Outcome | None = None
         self._recovery: Recovery | None = None
-        """None for a replica."""
+        """Applies the recovery policy of a job without replicas. None for a replica."""
         self._checkpoint_search = CheckpointSearch()
         self._save_at = inf
         self._lighthouse_state = LighthouseState(self._state, self._console)
@@ -256,6 +256,7 @@ class GroupLoop:
         if record and (running := self._runner.adopt(record)):
             self._monitor.begin_round()
             self._monitor.reporter.running()
+            # Adopted workers have named their checkpoint directory to the previous agent, not to this one.
             self._protection.stop_watching()
             event = messages.Adopted(self._with_decision(record.round), running)
         elif record:

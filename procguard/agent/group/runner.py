@@ -107,7 +107,8 @@ class WorkerRunner:
         """Adopt the workers of a crashed agent, and return the local ranks that have not succeeded yet.
 
         If the local world size has changed or the ``WorkerSpec`` has a ``rdzv_handler``, the workers are
-        terminated instead. The result is empty if no worker was adopted.
+        terminated instead: adoption supports only an unchanged job on a single node. The result is empty if
+        no worker was adopted.
         """
         spec = self._state.group.spec
         round_ = record.round
@@ -179,6 +180,8 @@ class WorkerRunner:
         if now >= self._grace_ends_at:  # a repeated stop request does not postpone SIGKILL
             self._grace_ends_at = now + timeout_s
         self._first_sigkill_at = min(self._first_sigkill_at, now + timeout_s)
+        # Before a restart, this keeps the workers from taking the signal for a preemption and saving a
+        # checkpoint. In a drain (``awaits_step``), they must finish and save their step.
         if not stop.awaits_step:
             self.snapshots.before_workers_stop(is_final=stop.is_final)
         self.workers.begin_stop(Stop(reason, stop.reason), timeout_s, on_stopped, signal=stop.signal)

@@ -1,4 +1,7 @@
-"""The data types that describe a rank's state, and their encoding for transfer to other nodes. No I/O."""
+"""The data types that describe a rank's state, and their encoding for transfer to other nodes. No I/O.
+
+``collector`` fills in the states, and ``root_cause`` compares those of all ranks to find the culprit.
+"""
 
 from __future__ import annotations
 

@@ -67,6 +67,7 @@ def _find_cause(states: States, world_size: int, is_stalled: bool) -> Diagnosis:
     abort, ranks that are still busy, caught exceptions, and a deadlock.
     """
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
+    # An abort is weaker evidence than other errors, because a peer's oversized tensor or delay can cause it.
     if certain := [state for state in failed if not state.aborted_in_background]:
         return _blame_first_failure(certain)
     # Only aborted ranks remain in ``failed``. NCCL's watchdog aborts a rank whose collective times out.

@@ -1,7 +1,7 @@
 """Decides where the workers' stdout and stderr go: to the console, to per-worker log files, or both.
 
-Each worker has ``stdout.log``, ``stderr.log`` and ``error.json`` in ``LOG_DIR/RUN/attempt_N/LOCAL_RANK``.
-Files of earlier attempts and runs are never deleted.
+A worker's redirected streams go to ``stdout.log`` and ``stderr.log``, and its exception to ``error.json``,
+all in ``LOG_DIR/RUN/attempt_N/LOCAL_RANK``. Those of earlier attempts and runs are kept.
 """
 
 from __future__ import annotations

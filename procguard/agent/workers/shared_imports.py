@@ -86,6 +86,7 @@ class SharedImports:
         return None
 
     def stop_reading(self) -> None:
+        """Called by ``Standby`` once this node starts its own workers."""
         self._is_reading = False
 
     def publish(self, position: str, imports: NodeImports) -> None:

@@ -15,7 +15,8 @@ missing ranks has two possible limits:
 
 A *round* is one attempt at a training step. An *incarnation* is an ID that changes with each rejoin.
 
-``core`` is the server's side.
+``core`` is the server's side. ``Membership`` creates this client, sets ``slow_rank_timeout_s``, and calls
+``on_evicted`` and ``on_rank_left``.
 """
 
 from __future__ import annotations

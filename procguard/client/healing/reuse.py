@@ -6,6 +6,9 @@ lists a fast checksum and the size of each array (or *buffer*) in a serialized s
 The manifest's fast checksums select the candidates, so that trained weights are not hashed. Those checksums
 can collide, so SHA-256 digests decide. This rank hashes a private copy of each candidate, which stays valid
 whatever the script does to the live array before the state is loaded.
+
+The healing rank calls ``find_held``, and the source answers with ``digests_of``. ``request_digests`` serves
+``sharing``, with which the ranks of one node download an array only once.
 """
 
 from __future__ import annotations

@@ -151,6 +151,7 @@ class ListenerThread:
         session = Session(threaded=True, topic=topic, forward_notices=forward_notices)
         self._listener_link = Link(remote)
         self._transport = transport
+        # In rank 0, this merges the quorum requests and commit votes of the replica's ranks.
         self._group_service = GroupService(open_server, status.group_decisions)
         self._loop = ListenerLoop(
             session, transport, self._listener_link, ThreadWatch(status), self._group_service
@@ -203,7 +204,10 @@ def _pipe_with(content: bytes) -> int:
 
 
 def _environ() -> dict[str, str]:
-    """Return the listener's environment, which exempts it from the supervisor's orphan cleanup."""
+    """Return the listener's environment, which exempts it from the supervisor's orphan cleanup.
+
+    The listener must outlive its trainer to report the exit.
+    """
     environ = dict(os.environ)
     if tags := Variable(PROCESS_TAGS_VARIABLE, str).read(environ):
         environ[PROCESS_TAGS_VARIABLE] = f"{tags}:{LISTENER_TAG}"

@@ -1,8 +1,8 @@
 """The protocol between a listener and the lighthouse, as a state machine without I/O.
 
 A *listener* is a process (or, as a fallback, a thread) that monitors one trainer. It sends the trainer's
-heartbeats, forwards failure notifications to the trainer, and reports the trainer's exit. The caller performs
-the effects that the handlers return, and calls ``time_passed`` at ``next_deadline()``.
+heartbeats, forwards failure notifications to the trainer, and reports the trainer's exit. ``ListenerLoop``
+performs the effects that the handlers return, and calls ``time_passed`` at ``next_deadline()``.
 
 The listener has two connections: one for requests and replies, and a pub/sub connection for notifications.
 The lighthouse also publishes a keepalive, the *beacon*, every 0.5 s. Published messages can be dropped, so
@@ -342,7 +342,10 @@ class Session:
     def __init__(self, *, threaded: bool, topic: bytes, forward_notices: bool = True) -> None:
         self.state = SessionState.NEW
         self.is_left_behind = False
-        """True if this replica stalled and its peers continued without it. Reset when it rejoins."""
+        """True if this replica stalled and its peers continued without it. Reset when it rejoins.
+
+        ``ListenerLoop`` reports it to the local supervisor, which may restart a trainer that stays hung.
+        """
         self._topic = topic
         self._should_forward_notices = forward_notices
         self._hello: Hello | None = None

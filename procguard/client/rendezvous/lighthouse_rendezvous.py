@@ -99,7 +99,10 @@ class LighthouseRendezvous:
         self.on_run_ended: Callable[[RunEnd], None] = lambda end: None
         """Called when this node leaves a run that has ended for all nodes."""
         self.hand_over: Callable[[], None] = lambda: None
-        """Called by ``join`` if this node is excluded. The next round forms once it has returned."""
+        """Called by ``join`` if this node is excluded. The next round forms once it has returned.
+
+        The agent's ``RendezvousCalls`` sets it.
+        """
         self._options = options
         self._lighthouse_label = lighthouse_label
         self._become_member = become_member
@@ -296,6 +299,7 @@ class LighthouseRendezvous:
             raise LighthouseUnreachable(explain_unreachable(self._lighthouse_label, silent_s))
         may_wait = options.waits_as_spare or session.has_handed_over
         job_trains_without_node = session.waiting and session.waiting.reason is RoundReason.GOES_ON
+        # A spare may wait for as long as the job trains, so that time does not count toward the timeout.
         if may_wait and job_trains_without_node:
             self._last_spare_at = now
         began_at = max(began_at, self._last_spare_at)
@@ -441,7 +445,10 @@ class LighthouseRendezvous:
             self._port.close()
 
     def expel(self, error: Exception) -> None:
-        """Cancel this node's round from any thread, and make ``join`` raise ``error``."""
+        """Cancel this node's round from any thread, and make ``join`` raise ``error``.
+
+        ``HostingThread``, which tracks the job's embedded lighthouse, calls this after a fatal error.
+        """
         if self._has_left:
             return
         self._error = error

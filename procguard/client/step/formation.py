@@ -9,7 +9,8 @@ Replicas A and B are at step 50, and C has just restarted. On each of their rank
 4. ``_configure``, which connects the process group.
 5. ``_adopt_and_heal``, which stores the quorum in the round. A serves its state, and C fetches it.
 
-If B fails before the process group is connected, the quorum is *broken*, and ``run`` starts over.
+If B fails before the process group is connected, the quorum is *broken*, and ``run`` starts over. A *standing
+quorum* is one that later steps reuse without a request to the lighthouse.
 
 The round always needs a quorum, because the script queries its rank and calls ``should_commit``. If this
 replica cannot train with its peers, the round therefore gets a stand-in, and does not commit.

@@ -12,7 +12,7 @@ _log = logging.getLogger(__name__)
 
 
 def check_restart(quorum: Quorum) -> None:
-    """Log a warning if the job must repeat steps. Raise ``JobFinished`` if the job has already ended."""
+    """Log it if the job must repeat steps. Raise ``JobFinished`` if the job has already ended."""
     # The lighthouse attaches the directive. ``lost_step`` is the step that the job had reached, ``is_late``
     # means that the job has ended, and ``loss`` describes either case. An older lighthouse sends no
     # description.
@@ -26,4 +26,5 @@ def check_restart(quorum: Quorum) -> None:
             "final checkpoint. To start a new run, set PROCGUARD_LAUNCH_ID or PROCGUARD_JOB_ID to a new name"
         )
     loss = directive.loss or f"had reached step {directive.lost_step}, but training starts from step 0"
+    # ``recovery_level`` is DEBUG if the launcher reports failures itself, and otherwise WARNING.
     _log.log(recovery_level() if directive.loss else logging.WARNING, "Job %r %s", quorum.job_id, loss)

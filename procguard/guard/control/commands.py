@@ -1,6 +1,7 @@
 """Implements the control commands of a guard (the process supervisor), such as ``status`` and ``stop``.
 
-Responses are built from live state and never cached.
+Each response is built from the guard's current state. Starts and stops go through ``FailureHandler``, which
+records what the operator wants, so that a recovery does not undo it.
 
 A worker's *record* is its entry in the guard's state file. Its ``left_out`` field holds the reason why the
 worker is not restarted.

@@ -159,6 +159,8 @@ class FailureQueue:
         for report in reports:
             for worker_id, pid in report.pids.items():
                 view = views.get(worker_id)
+                # Skip a worker that was removed, was stopped by an operator, is not to be restarted, or
+                # already waits for a delayed start.
                 if (
                     view is None
                     or view.wanted is False

@@ -1,12 +1,12 @@
 """The state machine with which the guard (the process supervisor) tracks one remote worker.
 
 A *launcher* on the worker's machine sends heartbeats and executes the guard's start, stop and signal
-commands. This module does no I/O. Its methods return *effects*: notifications for the caller to deliver in
+commands. This module does no I/O. Its methods return *effects*: notifications for ``Launchers`` to deliver in
 order.
 
 A launcher is *lost* when its heartbeats time out. Its worker is then reported as failed, although it may
 still be running. Commands return immediately while the launcher is lost, but starts and stops stay queued and
-run when it reconnects.
+run when it reconnects. Signals fail, and are dropped.
 
 If all workers are unreachable, the guard assumes that its own network is down (it is *isolated*) and reports
 no failures. Once one launcher reconnects, the others must reconnect within the heartbeat timeout, or their

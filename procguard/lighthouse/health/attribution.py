@@ -8,6 +8,9 @@ evidence is therefore ranked, from strongest to weakest:
 3. A replica was still computing when its peers timed out.
 4. A replica did not respond to a peer.
 5. A replica failed to *heal*, that is, to load the training state from a peer.
+
+The other kinds of ``Fault`` need several steps to show. ``review`` assigns ``NONFINITE`` and
+``WRONG_RESULTS``, and ``outliers`` assigns ``STRAGGLER``.
 """
 
 from __future__ import annotations

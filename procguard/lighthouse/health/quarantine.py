@@ -149,7 +149,7 @@ class Quarantines:
                     self.release(job, other, f"its bad link is explained by replica {name}", now)
                     other.health.score = 0
                     other.health.strikes = 0
-            # The job cannot spare this member, so try to repair it in place.
+            # The job cannot spare this member. ``HealthMonitor`` makes it load a peer's state instead.
             elif can_force_heal(member, blame, [m for m in others if m.replica_id not in blamed], now):
                 member.health.must_heal = True
                 member.health.forced_heal_at = now
@@ -263,7 +263,8 @@ class Quarantines:
     def _should_try_healing(self, job: Job, member: Member) -> bool:
         """Return whether a member whose trial steps fail should be readmitted so that it can heal.
 
-        Trial steps use the member's own state, so they can never succeed if that state is corrupt.
+        Trial steps use the member's own state, so they can never succeed if that state is corrupt. Once it
+        is readmitted, it is behind its peers, and so loads their state.
 
         - A member that was quarantined for non-finite gradients may heal at every check until it has too many
           strikes. Readmitting it is harmless, because such gradients are excluded from the average.

@@ -26,6 +26,9 @@ WRITER_SILENT_S = 5.0
 class Feed:
     """The events of one launch at one lighthouse.
 
+    ``feed_events`` uses most of these attributes to remember what it has reported. ``HealthMonitor`` adds to
+    ``paused_s``.
+
     Attributes:
         members: the replicas that have joined a quorum, and have not ended or been left out since.
         has_lost_member: whether ``members`` has shrunk since the last quorum.

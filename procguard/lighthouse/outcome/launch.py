@@ -92,6 +92,7 @@ class Launch(Generic[M]):
         previous_phase: the record of the previous training phase. A script may train in several phases, such
             as pretraining and fine-tuning, and each phase is a separate launch.
         waiting_since: when the lighthouse began to wait for absent replicas, or ``inf`` if it is not waiting.
+        ended_at: when ``launchers`` first saw a final outcome, or ``inf``. ``obsolete`` counts from then.
         restored_at: when a launcher first brought the record of an earlier lighthouse.
         early_feed: the launchers' notes from before any replica joined. Their senders may exit before then.
     """

@@ -4,8 +4,8 @@ If the node was only slow, that costs a restart and the steps since its mirror, 
 
 A *spare* is a node that waits outside the running *round* (the current set of training nodes). A node's
 *mirror* is the copy of its snapshot in another node's memory. In a *takeover*, another node starts a new
-lighthouse because the previous one's node, the *predecessor*, is silent. ``SilentNodes`` runs these
-checks twice per second.
+lighthouse because the previous one's node, the *predecessor*, is silent. ``SilentNodes`` calls
+``replaceable_node`` and ``is_predecessor_lost`` twice per second. ``mirrored_step`` is for the run's status.
 """
 
 from __future__ import annotations

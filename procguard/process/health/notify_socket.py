@@ -100,6 +100,7 @@ def parse(content: bytes, pid: int) -> Datagram:
             stack_signal = int(value)
         elif name in _IGNORED:
             unsupported.append(name)
+    # ``Notified`` stands for any other message, which shows activity but is not a heartbeat.
     return Datagram(pid, tuple(events) or (Notified(),), status, stack_signal, tuple(unsupported))
 
 

@@ -17,8 +17,9 @@ FORCED_UPDATES = 4
 class SnapshotSteering:
     """Patches a rehearsed worker's vote on whether to take a snapshot.
 
-    It votes for one in the ``FORCED_UPDATES`` up to the next fault's ``snapshot``, and against any after
-    that.
+    It votes for one in the ``FORCED_UPDATES`` up to the next fault's ``snapshot``, which is the update
+    from which the plan wants the job to resume. After that, it votes against any, because a resume would use
+    the newer snapshot. ``tracer.last`` is the number of the latest update.
     """
 
     def __init__(self, tracer: Tracer) -> None:

@@ -12,6 +12,9 @@ and 7 s of restart. They are charged to the incidents in ``pause.keys``.
 
 Time that the script has *declared* with ``pause_progress()``, such as for validation, is never lost. A
 rollback turns the time of the repeated steps from productive into lost time.
+
+``events`` passes the commits here. ``interruptions`` opens a pause for an incident, and sets its ``keys``,
+``category`` and ``needs_quorum``. ``membership`` clears ``needs_quorum`` at the next quorum.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ def apply_commit(record: LaunchRecord, event: FeedEvent, at: float) -> None:
     record.declared_s = event.seconds
     if pause is not None:
         settle(record, pause, steps * record.step_s + declared_s, at)
+        # Any commit ends a stall. Other incidents end only once their replica is a member again.
         update_incidents(
             record,
             lambda incident: (

@@ -48,7 +48,8 @@ INLINE_ENTRIES_MAX = 250_000
 INLINE_VALUES_MAX = 50_000
 """DCP's metadata delays a commit by a few seconds for this many entries of all ranks, or plain values of one.
 
-A larger checkpoint is published without it.
+A larger checkpoint is published without it. The launcher calls ``complete`` to add it once the job has
+finished, and ``procguard checkpoints`` can add it on request.
 """
 _CONCURRENT_READS = 32
 """Hides the latency of a bucket or a network file system, where a commit reads one summary per rank."""

@@ -149,7 +149,7 @@ class BucketStorage:
             self._request(lambda store: store.delete(name))
 
     def identity(self, directory: str) -> int:
-        return 0
+        return 0  # the number tells node-local copies of a directory apart, and a bucket has none
 
     @contextmanager
     def upload(self, name: str, size: int, on_progress: Callable[[], None]) -> Iterator[Upload]:

@@ -1,4 +1,8 @@
-"""The record that tells one training of a script from the others."""
+"""The record that tells one training of a script from the others.
+
+A *training* is one call of a trainer's ``train`` or ``fit``. After a restart, ``adapters.auto.matching``
+compares these records to find the stored training that a call continues.
+"""
 
 from __future__ import annotations
 

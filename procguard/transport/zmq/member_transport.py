@@ -108,6 +108,10 @@ class ZmqMemberTransport:
         return True
 
     def send_one_way(self, frame: bytes) -> bool:
+        """Send on the XSUB, so that a lost packet on the request connection cannot delay the frame.
+
+        The lighthouse accepts only small frames there, so larger ones use the DEALER.
+        """
         if self._sub is None or len(frame) > ONE_WAY_BYTES_MAX:
             return self.send(frame)
         with suppress(zmq.Again):
@@ -117,7 +121,8 @@ class ZmqMemberTransport:
 
     def listen(self, notice_port: int, topics: Iterable[bytes]) -> None:
         wanted = frozenset(topics)
-        if self._follower:  # the caller's port may be that of an earlier lighthouse
+        # The caller's port may be that of an earlier lighthouse. One that can move publishes on its port + 1.
+        if self._follower:
             notice_port = self._port + 1
         if self._sub is None or notice_port != self._notice_port:
             self._notice_port = notice_port
@@ -187,7 +192,7 @@ class ZmqMemberTransport:
                 is_ready = int(source.get(_EVENTS)) & _POLLIN
             if not is_ready:
                 break
-            frame = source.recv(_NOBLOCK, False)
+            frame = source.recv(_NOBLOCK, False)  # with ``copy=False``, the result has ``more``
             if not frame.more:
                 frames.append(frame.bytes)
             while frame.more:
@@ -199,6 +204,7 @@ class ZmqMemberTransport:
         return diagnose_connection(self._host, self._port, self._keys, is_lighthouse=self._is_lighthouse)
 
     def close(self) -> None:
+        # A forked child must not use its parent's ZeroMQ context, whose I/O thread it lacks.
         if self._closed or self._owner_pid != os.getpid():
             return
         self._closed = True

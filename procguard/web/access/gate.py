@@ -25,7 +25,7 @@ HEARTBEAT_BODY_BYTES_MAX = 1 << 23
 """Heartbeats from remote workers get a higher limit, because they may carry several failure reports."""
 COOKIE_AGE_S = 30 * 24 * 3600
 READY_PATH = "/readyz"
-"""The path of the readiness probe. An unauthorized request gets only a status code, and no body."""
+"""The path of the readiness probe. An unauthorized request gets the probe's status code, but no body."""
 _LOG_UPLOAD = re.compile(r"/api/workers/[^/]+/logs/[^/]+")
 
 
@@ -46,6 +46,7 @@ class Gate:
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
         try:
             request = self._request_info(scope, headers)
+            # ``check`` raises ``ApiError`` to reject a request. True means that the token is in the URL.
             if self._admission.check(request, time.monotonic()):
                 await self._move_token_to_cookie(scope, request.url_token, send)
                 return

@@ -1,7 +1,8 @@
 """``History``: recognizes the entries that a restarted script logs for a second time.
 
 A resumed job repeats the steps after its snapshot, whose metrics an experiment tracker may already have.
-``Runs`` keeps one history per tracker run, and drops each entry that matches an earlier one.
+``Runs`` keeps one history per tracker run, and drops each entry that matches an earlier one. It stores the
+result of ``save`` in each snapshot, and passes it to ``move_to`` in a resume.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Postpones the ``KeyboardInterrupt`` of Ctrl-C until the step has ended, so that it can be saved.
 
 ``Session`` reads ``is_pending`` after each step. Once all ranks have agreed to stop, it calls
-``save_and_raise``.
+``save_and_raise``. When it closes, ``is_urgent`` makes it skip the final checkpoint, and ``was_raised`` keeps
+the training from counting as complete.
 """
 
 from __future__ import annotations

@@ -75,7 +75,8 @@ class Reader:
     Attributes:
         part: the state saved by this rank. A rank that was added after the save uses another rank's state.
         skeleton: the state dict of ``part``, with ``TensorNode`` placeholders instead of tensors.
-        filled: if set, tensors that still hold the result of an earlier read are not read again.
+        filled: set by ``Snapshotter``, so that tensors that still hold the result of an earlier read are not
+            read again.
     """
 
     def __init__(
@@ -283,7 +284,10 @@ class Reader:
 
 
 class DryReader(Reader):
-    """Decodes one rank's state without its data, so it neither allocates tensors nor changes live ones."""
+    """Decodes one rank's state without its data, so it neither allocates tensors nor changes live ones.
+
+    ``protection`` uses it to test, before any failure, whether a snapshot could be restored.
+    """
 
     def __init__(self, part: Part) -> None:
         self.part = part

@@ -46,6 +46,8 @@ def rehearse_backward(ddp: Any, arrivals: Sequence[nn.Parameter]) -> None:
     ddp.reducer.prepare_for_backward([])
     for parameter in arrivals:
         (parameter.sum() * 0).backward()
+    # With a static graph, the first pass only counts each parameter's gradients, and DDP's forward pass
+    # arranges the all-reduce that follows. There is no forward pass here, so run that directly.
     if ddp.static_graph and not ddp._static_graph_delay_allreduce_enqueued:
         ddp._static_graph_delay_allreduce_enqueued = True
         ddp.reducer._delay_all_reduce()

@@ -94,6 +94,7 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
         return Parallelism(rank, ranks)
     meshes = [parameter.device_mesh for parameter in model.parameters() if is_dtensor(parameter)]
     if not meshes:
+        # No wrapper averages the gradients within the replica, so ProcGuard must.
         return Parallelism(rank, ranks, dist.group.WORLD)
     _require_all_ranks("the model's device mesh", max(mesh.size() for mesh in meshes), ranks)
     groups = [group for module in fsdp_modules(model) for group in internals.fsdp_parameter_groups(module)]

@@ -48,7 +48,7 @@ def was_interrupted(left_by: Process, storage: Storage, step: int) -> bool:
     """Return whether the rest of the script has yet to run, after a process has left the loop at ``step``."""
     launch, pid = left_by
     own_launch, own_pid = this_process()
-    if not (launch and own_launch):
+    if not (launch and own_launch):  # without ``procguard-run``, a restart cannot be told from a new launch
         return False
     if launch == own_launch:
         # Another process in the same launch is a restart. The same process has begun another loop on purpose.

@@ -124,7 +124,10 @@ def creation_now(trainer: Any) -> Creation:
 
 
 def create_loaders_again(trainer: Any, loop: Any, creation: Creation) -> None:
-    """Give the fit or validation loop the loaders that it had. The caller restores the RNG state."""
+    """Give the fit or validation loop the loaders that it had. The caller restores the RNG state.
+
+    The script may build them from the epoch, random numbers or a counter, so it sees those of ``creation``.
+    """
     owners = _loader_owners(trainer)
     backup = AttributeBackup(owners)
     for owner, numbers in zip(owners, creation["numbers"], strict=False):
@@ -172,12 +175,16 @@ class EpochSums:
                 del self._results[key]
 
     def update_metrics(self, original: Callable[..., Any], key: str, *args: Any, **kwargs: Any) -> None:
+        """Wrap Lightning's update of a metric, so that the first one after a resume adds to the saved sum."""
         if (sums := self._sums.pop(key, None)) is not None:
             vars(self._results[key]).update(sums)
         original(key, *args, **kwargs)
 
     def end_epoch(self, original: Callable[..., Any]) -> None:
-        """Add the names that the module has logged in this epoch, but not since the resume."""
+        """Add the names that the module has logged in this epoch, but not since the resume.
+
+        This wraps the fit loop's ``on_advance_end``, which reports the epoch's metrics.
+        """
         module = self._trainer.lightning_module
         calls = self._calls
         missing = {key: sums for key, sums in self._sums.items() if key in calls}

@@ -14,8 +14,8 @@ losses, and in some of these releases it misses the short step at the end of an 
         _maybe_log_save_evaluate()                          # _log_save_evaluate
 
 To resume at batch 40 with 4 batches per update, ``_fetch`` adds 40 to ``step``, and answers the first 10
-calls with no batches. The base class loads that 40 into ``_batches``. Its ``_skipped`` counts any batches
-before those, which the Trainer's own resume has left out.
+calls with no batches. The base class, in ``transformers_loop``, loads that 40 into ``_batches``. Its
+``_skipped`` counts any batches before those, which the Trainer's own resume has left out.
 """
 
 from __future__ import annotations
@@ -74,6 +74,8 @@ class SingleFunctionLoop(Loop):
             # Any value but None selects the Trainer's resume path. ``Loop`` keeps it from reading files
             # there.
             variables["resume_from_checkpoint"] = "ProcGuard"
+        # No epoch will run, so ``_log_save_evaluate`` cannot end the training. ``_finish`` closes the
+        # session.
         if self._epoch >= variables["num_train_epochs"]:
             self._finish()
         return control

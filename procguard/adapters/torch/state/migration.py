@@ -7,6 +7,8 @@ or as a tuple that begins with a tag. For example::
     new:  snapshot["parts"]["attributes"]["members"] = {
               "model": {"calls": 3, "dtype": {TYPE_KEY: "torch.dtype", "text": "float16"}}
           }
+
+``state.job`` calls ``read_version_1`` during a resume.
 """
 
 from __future__ import annotations

@@ -47,6 +47,7 @@ class Trainable:
         return TrainableRecord(requires_grad=changed)
 
     def load(self, record: TrainableRecord) -> list[str]:
+        """Set the saved flags. The result, the names of what could not be restored, is always empty."""
         flags = record["requires_grad"]
         for key, parameter in self._model.named_parameters():
             if (flag := flags.get(self._names.of(key))) is not None:

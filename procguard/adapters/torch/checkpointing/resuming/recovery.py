@@ -75,8 +75,10 @@ class SnapshotRecovery:
         """Restore or publish the newest snapshot that can be completed.
 
         Args:
-            memory: receives the missing parts. If None, the snapshot is written to disk instead.
+            memory: receives the missing parts. If None, the snapshot is written to disk instead. ``resume``
+                passes None after loading from memory has failed, as it can if the sharding has changed.
             awaits_any_node: if no node has a snapshot, wait for any departed node that is writing its own.
+                False with several replicas, where a peer can provide the state.
 
         Returns:
             For the report of lost steps, the step of a departed node that was awaited, or else 0. Success

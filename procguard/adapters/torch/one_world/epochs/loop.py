@@ -296,6 +296,7 @@ class EpochLoop:
             self.loaders.updated()
 
     def is_evaluating(self) -> bool:
+        """Guess whether a pass that begins now only evaluates. ``ScriptLoaders`` calls this."""
         has_left_training_mode = self._was_training and not self._model.training
         return not torch.is_grad_enabled() or (has_left_training_mode and self._machine.has_epoch_trained)
 

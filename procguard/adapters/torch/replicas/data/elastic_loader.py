@@ -277,7 +277,10 @@ class ElasticLoader:
         return [self._step_cache[place] for place in places]
 
     def _read(self, place: BatchPosition) -> Any:
-        """Load a batch, or take it from the step's cache. Report its samples, even if loading fails."""
+        """Load a batch, or take it from the step's cache. Report its samples, even if loading fails.
+
+        If the step fails, the report lets another replica retry the batch, to test whether the data is bad.
+        """
         if self._cached_attempt != (step := self.sampler.manager.steps_begun()):
             self._step_cache = {}
             self._cached_attempt = step

@@ -17,7 +17,8 @@ A pass with non-finite gradients is called an *overflow*. What follows from one 
     chance to repair                           deferred, and otherwise fails the step
 
 In each backward pass, ``Reduction`` calls ``begin``, ``add``, ``results`` and ``on_read``. It sends ``flags``
-with the last bucket, and passes their sums to ``rescale_factor``.
+with the last bucket, and passes their sums to ``rescale_factor``. The model wrapper in ``ddp`` calls
+``check_repair``.
 """
 
 from __future__ import annotations
@@ -134,6 +135,7 @@ class FiniteCheck:
         )
         # Deferring costs the overlap of communication with the backward pass.
         self.defers_allreduce = self._can_defer and (is_retry or was_excluded)
+        # A peer is excluded only while it defers, which it does in a retry or after an exclusion.
         self.expects_exclusion = self.exclusion_enabled and (not is_next_step or self._saw_exclusion)
         self._finite_before = self._overflows.last_was_finite is True
         self._step = step

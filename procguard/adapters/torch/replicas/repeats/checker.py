@@ -19,7 +19,8 @@ A first attempt is failed in one of three ways, which differ in what they report
 - An outlier cannot be repeated, and is *unexplained*: too large for any data to cause. The rank *rejects* it
   with ``FloatingPointError``, as a failure of its own, and the step starts over.
 
-Any other outlier commits with a warning.
+Any other outlier commits with a rate-limited warning. So does an unexplained one if the peers do not wait for
+this rank, if it was clipped or left out, or if it keeps recurring, so that the job would never advance.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ from procguard.errors import CollectiveError, UsageError
 SWAP_BYTES_MAX = 128 << 20
 """Every rank receives both recordings on its device, so larger ones are repeated where they are."""
 DISCARDS_MAX = 16
-"""The attempts that one step may lose to this check."""
+"""The attempts that one step may lose to this check, so that it cannot block training indefinitely."""
 BLAMES_MAX = 5
 """A replica exits after this many wrong results in one step, which means that it was not quarantined."""
 
@@ -252,6 +253,7 @@ class GradientChecker:
             self._unchecked_because = f"{obstacle}, and not discarded, because {reason}"
             return
         self._rejections.on_discard(norm)
+        # In the retry, ``FiniteCheck`` then no longer leaves an overflow to the script's repair.
         self._loop.rejected_step = self._repeater.number
         if step is not None and self._all_replicas_check:
             # No repeat will begin, but requesting one makes the peers rewind too.

@@ -27,6 +27,7 @@ COLLECTIVES = (
 HELPERS = ("accelerate.", "lightning_utilities.", "torch.distributed.nn.", "torch.autograd.function")
 """These modules run a collective for their caller."""
 NOT_SCRIPT = ("torch.", "transformers.trainer", "lightning.", "torchmetrics.", "procguard.")
+"""The collectives of these modules belong to a framework, and cause no warning."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)

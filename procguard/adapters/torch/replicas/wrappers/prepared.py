@@ -186,7 +186,9 @@ class PreparedOptimizer(Optimizer):
             self._prepared_step.discovered.use_scaler(scaler)
         if self.manager.is_in_step():
             for model in self._optimized_models():
-                model.end_failed_step()  # does nothing unless the step has failed
+                # If the step has failed, run its skipped collectives, for which the replica's other ranks
+                # wait.
+                model.end_failed_step()
         return super().step(closure)
 
     def step_all(self) -> bool:

@@ -1,4 +1,4 @@
-"""The reasons for which a resume may not lead to the same batches. A job reports them before it fails.
+"""The reasons for which a resume may not lead to the same batches. A job warns of them in advance.
 
 A resume repeats the training loop's ``iter`` and ``next`` calls (*requests*) since the *origin*, usually the
 start of the epoch. At each snapshot, ``DataPosition`` calls ``caveat_of``, whose text completes a warning. It

@@ -258,6 +258,8 @@ class LoaderTracker:
             self._restore(self._pass.replayed["draws"][self._pass.drawn])
         is_first_load = not (self._pass.drawn or self._pass.is_skipping or self.is_stream)
         index = self._pass.draw(next_index)
+        # A resume loads the first batch again as a check. With workers, that needs to know which one has
+        # loaded it, and from which state.
         if is_first_load and not self._has_workers:
             self.first_batch.requested_in_process(index)
         elif is_first_load and self.is_ordered and not self._workers.are_lost:
@@ -356,6 +358,11 @@ class LoaderTracker:
         return ReloadRecord(skipped=skipped, states=states, stream=self._pass.stream_record(skipped))
 
     def save_between_passes(self, *, with_attributes: bool) -> LoaderRecord:
+        """Return the record of a loader that is not being read.
+
+        ``with_attributes`` is False for an evaluation's loader, and after training has ended. Of the
+        attributes, the record then keeps only the generators.
+        """
         attributes = self.attributes.save()
         if not with_attributes:
             attributes = self.attributes.capture(_is_generator, declared=False)

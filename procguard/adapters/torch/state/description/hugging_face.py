@@ -1,4 +1,7 @@
-"""Records what ``save_pretrained`` of Transformers and peft would write besides the weights."""
+"""Records what ``save_pretrained`` of Transformers and peft would write besides the weights.
+
+The record is saved with the job, so that ``procguard checkpoints export`` needs no live model.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ def describe_transformers(model: LiveModel) -> TransformersModel | None:
 
 
 def _tied_names(module: Any, weights: dict[str, Weight]) -> list[str]:
-    """Transformers 4 does not list the pairs. It ties them after loading both copies."""
+    """Return the weights that an export leaves out, because ``from_pretrained`` ties them to another.
+
+    Transformers 4 does not list the pairs. It ties them after loading both copies.
+    """
     pairs = getattr(module, "all_tied_weights_keys", None) or {}
     return [
         name
