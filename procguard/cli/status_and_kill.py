@@ -10,6 +10,10 @@ selects the target, they use the first of these:
 A configured lighthouse comes first, so that starting a guard does not change what a script addresses. Guards
 register in a private runtime directory, so a service with a private ``/tmp`` needs ``--config`` or
 ``--socket``.
+
+``--checkpoint-dir`` selects the job in that directory. ``status`` then works even without a lighthouse, from
+the job's stored record. Other commands, such as ``drain`` and ``report``, share the options that are defined
+here.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ Launchers A and B start a job at the same time:
 
 1. Each calls ``public_for``, which only proposes a new key, and tries to write the first record. A wins.
 2. Each calls ``follow`` with A's record. A recognizes its proposal, and adopts it. B cannot find that key
-   yet, and uses a *guest* key, which may only read the status.
+   yet, and uses a *guest* key, which may query the lighthouse but change nothing.
 3. A calls ``store``. B's next ``follow`` reads the key from the directory.
 
 A launcher that takes over the lighthouse keeps the key, so a job without one stays *open* to any client.
@@ -39,7 +39,7 @@ def single_node_key() -> MemberKeys | None:
 class LeaseKey:
     """One launcher's current key.
 
-    Use it on the thread that accesses the lease. Other threads may read ``keys``.
+    ``agent.discovery.hosting_thread`` uses it while accessing the lease. Other threads may read ``keys``.
 
     Attributes:
         keys: the credentials for the lighthouse, or None if it is open. A guest's until the key is readable.

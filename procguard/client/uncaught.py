@@ -29,7 +29,10 @@ EXIT_AFTER_S = 30.0
 """How long non-daemon threads, such as a checkpoint upload, get to finish before a forced exit."""
 
 on_delayed_exit: list[Callable[[BaseException, int], None]] = []
-"""Callbacks that report the failure if the process is slow to exit, given the exception and exit code."""
+"""Callbacks that report the failure if the process is slow to exit, given the exception and exit code.
+
+``membership.membership`` adds one, so that the peers need not wait for the exit.
+"""
 _previous_hook: Callable[[type[BaseException], BaseException, TracebackType | None], Any] | None = None
 _crashed = threading.Event()
 

@@ -1,7 +1,9 @@
 """A background thread in each worker that reports progress to the agent and answers its requests.
 
 The thread is part of the *hook*, the code that the ``procguard-run`` agent injects into a worker before the
-training script starts. It listens on ``PREFIX-PID.sock`` in the agent's private directory.
+training script starts. It listens on ``PREFIX-PID.sock`` in the agent's private directory. Its settings come
+from ``agent.workers.hook``. The requests serve to diagnose hangs, to find stragglers, and to learn which
+modules a warm restart should preload.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Hosts the workers' default ``TCPStore`` in a separate process instead of in rank 0.
+"""Hosts the workers' default ``TCPStore`` in a separate process, so that it outlives rank 0.
 
 The ``procguard-run`` agent runs this file with rank 0's Python interpreter. Stdin is a socket to the agent,
 which sends one line of JSON per request: either the options for a new store, or ``null`` to close all stores.
@@ -37,6 +37,7 @@ def open_store(request: dict[str, Any]) -> Any:
 
 
 def main() -> None:
+    # The workers still need the store while they shut down.
     for number in JOB_WIDE_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     agent = socket.socket(fileno=0)

@@ -1,9 +1,13 @@
 """The ``procguard-lighthouse`` command, which runs the quorum server.
 
-It exits with code 0 on SIGINT and SIGTERM, and with code 2 if it cannot start.
+It exits with code 0 on SIGINT and SIGTERM, and with code 2 if it cannot start. A lighthouse that a launcher
+has started ignores those signals (see ``_stop_signals``).
 
 Command lines for torchft's lighthouse also work: flags may use underscores, ``--bind`` may include the port,
 and torchft's two polling intervals are ignored with a log message.
+
+The *epoch* numbers the lighthouse's starts. It is part of the IDs that replicas get, so it must never repeat.
+The state directory stores it, and shows a restarted lighthouse that it must wait for its earlier replicas.
 """
 
 from __future__ import annotations
@@ -152,6 +156,7 @@ def _serve(config: LighthouseConfig, owner: str, launch: str, job_public_key: st
         launch: the settings that identify that launcher's job.
         job_public_key: if set, the key of the job's clients. It replaces ``config.keys``.
     """
+    # This and ``lock_mapped_pages`` keep replies prompt on a host that is short of CPU time or memory.
     request_short_time_slice()
     WIRE.prepare()
     # Exclude imported objects from garbage collection. Scanning them could delay replies by 5 ms.

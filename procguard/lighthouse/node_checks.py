@@ -83,8 +83,9 @@ class NodeCheckResults:
 def _compare(job: _Job, report: CheckReport, now: float) -> CheckDecision:
     """Decide on a node that has failed a check.
 
-    It stays if most nodes fail each of its failed checks. Otherwise, it retires once half of the nodes have
-    passed or it has waited long enough.
+    It stays if most nodes, and at least two, fail each of its failed checks. Otherwise, it retires once half
+    of the nodes have passed, which rules out such a majority, or once it has waited long enough. A job's only
+    node retires immediately.
     """
     results = [
         result

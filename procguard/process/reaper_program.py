@@ -1,10 +1,12 @@
-"""A watchdog that kills workers when their supervisor, the *guard*, dies.
+"""A watchdog that kills workers when their supervisor dies, be it ``procguard-run`` or a guard.
 
 Usage: ``reaper_program.py GUARD_PID GUARD_START_TICKS``
 
-Each worker has a unique *token* in its ``PROCGUARD_START`` environment variable. The guard writes these
-tokens to this program's stdin, one per line. When the guard exits, this program kills every process that has
-one of the tokens, along with its process group if it is a session leader.
+``reaper`` starts this program, in which either supervisor is called the *guard*. Each worker has a unique
+*token* in its ``PROCGUARD_START`` environment variable. The guard writes these tokens to this program's
+stdin, one per line. When the guard exits, this program kills every process that has one of the tokens, along
+with its process group if it is a session leader. It spares a worker's ``LISTENER``, and gives the helpers
+that free shared memory time to do so.
 
 The line ``quit`` makes this program exit without killing anything. This program detects the guard's exit by
 watching its PID, and ignores EOF on stdin. EOF is unreliable, because a fork of the guard may hold the pipe

@@ -1,7 +1,8 @@
 """Chooses the updates at which a rehearsal injects its faults.
 
 An *update* is one optimizer step of the run without faults. The plan has a kill early in the job, two kills
-around the end of an epoch if there is one, and a late preemption.
+around the end of an epoch if there is one, and a late preemption. Where possible, those three places are in
+different epochs, so that the rehearsal resumes in each of them.
 
 A ``Fault`` takes its kind, the update after which it happens, the update after which the last snapshot is
 taken, and its epoch.

@@ -12,7 +12,10 @@ from procguard.snapshots.format import Damaged
 
 FINISHED = "finished"
 ENDED_FILE = ".procguard-ended"
-"""Holds the step at which the script last left its epoch loop early and then ran to its end."""
+"""Holds the step at which the script last left its epoch loop early and then ran to its end.
+
+``one_world.early_exit`` writes and reads this file. It is in the job's directory, not in a checkpoint.
+"""
 
 _log = logging.getLogger(__name__)
 

@@ -1,7 +1,8 @@
 """Decides which checkpoints are kept. Pure.
 
-Besides the newest ones, these are the *milestones* that ``keep_every`` requests, and the last checkpoint
-before the weights became NaN. ``scan`` finds such values while a checkpoint is written.
+Besides the newest ones, these are the *milestones* that ``keep_every`` requests, the last checkpoint before
+gradient outliers began, and the last one before the weights became NaN. ``scan`` finds NaN while a checkpoint
+is written.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ def expired(
 ) -> list[int]:
     """Return the steps to delete. ``steps`` are in descending order.
 
-    The last checkpoint with finite weights stays. Tensors are counted, because a mask may always be infinite.
-    So does the last one up to the step ``trusted_until``, at which gradient outliers began (-1 for none).
+    The newest checkpoint with the fewest non-finite tensors stays. That number need not be 0, because a mask
+    may always be infinite. ``trusted_until`` is the step at which gradient outliers began, or -1.
     """
     if len(steps) <= keep:
         return []

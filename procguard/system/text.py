@@ -1,4 +1,4 @@
-"""Formats durations, byte counts, lists, and tables for a terminal."""
+"""Escapes and shortens text, formats durations, byte counts, lists and tables, and validates URLs."""
 
 from __future__ import annotations
 

@@ -278,7 +278,7 @@ class Accelerator(accelerate.Accelerator):
         self._manager = manager
         self._train_loader.connect(elastic, self._registered_state)
         if options["seed"] is None and isinstance(elastic.sampler, ElasticSampler):
-            # Release cbe6172f ignored the generator. A job that it began keeps the order from ``set_seed``.
+            # A job that an earlier release began must keep its order, which came from ``set_seed``.
             elastic.sampler.fall_back_to(last_seed.value)
         loop_of(manager).has_scaler = self.scaler is not None
         # ``register_state_dict_fn`` immediately passes any checkpointed state to the given load function, so

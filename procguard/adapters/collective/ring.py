@@ -2,7 +2,8 @@
 
 A buffer is split into one segment per rank. In each of ``2 * (world_size - 1)`` ring steps, a rank sends one
 segment to its successor and receives another from its predecessor. Each segment is reduced to its final value
-on one rank and copied from there, so all ranks get bitwise identical results.
+on one rank and copied from there, so all ranks get bitwise identical results. An in-place all-reduce that is
+small or has two ranks passes whole arrays around instead (see ``_gather_and_reduce``).
 
 Every segment is preceded by a header (a *frame*) that identifies the collective and the ring step. A rank
 raises ``CollectiveMismatch`` if the header that it receives differs from the one that it sends.

@@ -1,7 +1,7 @@
 """Saves and restores the state of Trainer callbacks, and warns about state that a restart would lose.
 
-The state includes TensorBoard's log directory, whose default name has a timestamp. All replicas thus log to
-one directory.
+``ProcGuardTrainer`` uses this in a job with replicas. The state includes TensorBoard's log directory, whose
+default name has a timestamp. All replicas thus log to one directory.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class CallbackState:
 
 
 def is_out_of_patience(trainer: Any) -> bool:
-    """Return whether an ``EarlyStoppingCallback`` has reached its limit.
+    """Return whether an ``EarlyStoppingCallback`` has reached its limit, so that a resume stays stopped.
 
     Other callbacks do not count: one that stops at a time limit expects the next run to continue.
     """

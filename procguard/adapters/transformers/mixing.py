@@ -42,4 +42,6 @@ def fault_tolerant_class(cls: Any, options: Mapping[str, Any]) -> Any:
         return new_class(cls.__name__, bases, exec_body=lambda namespace: namespace.update(members))
 
     script = subclass((cls,), __init__=initialize_script)
+    # The script was written for torchrun, so ``_matches_torchrun`` makes the replicas train on the same
+    # batches.
     return subclass((ProcGuardTrainer, script), __init__=initialize, _matches_torchrun=True)

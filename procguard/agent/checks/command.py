@@ -28,6 +28,7 @@ def check_node(ctx: click.Context, *, timeout: str, json_wanted: bool) -> None:
     hardware = Hardware(os.environ, None, CommandRunner(), timeout_of(timeout))
     findings = hardware.check_gpus() or [Finding(GPU, "-", "unknown", "no NVIDIA GPU found")]
     findings += hardware.check_ports() or [Finding(INFINIBAND, "-", "unknown", "no port found")]
+    # A matrix product reveals a device that computes wrong results.
     findings += hardware.check_product()
     if json_wanted:
         checks = [finding._asdict() for finding in findings]

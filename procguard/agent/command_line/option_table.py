@@ -16,6 +16,7 @@ NODES = "multi-node"
 FAILURES = "restarts and shutdown"
 OUTPUT = "output"
 HIDDEN = ""
+"""The group of torchrun's options that are accepted for compatibility, but left out of ``--help``."""
 MONITORING = "monitoring"
 
 

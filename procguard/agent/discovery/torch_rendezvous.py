@@ -277,6 +277,7 @@ class TorchRendezvous:
             elif time.monotonic() - changed_at > KEEP_ALIVE_S:
                 cause = CancelCause(CancelKind.NODE_LOST, self._round.nodes[neighbor].name)
                 self._cancel(f"node {neighbor} was lost: no heartbeat for {KEEP_ALIVE_S:g} s", cause)
+            # Once a node has finished, a new round would only run the finished workers again.
             if not finished and self._handler.num_nodes_waiting():
                 self._cancel("a node is waiting to join")
         return ""

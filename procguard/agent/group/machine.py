@@ -270,6 +270,7 @@ class GroupMachine:
         if isinstance(event, Adopted):
             self._begin_running(set(event.running))
         elif decision is not None and (decision.pause_s or decision.frees_memory):
+            # A pause writes the newest snapshot to disk, which must also precede freeing its buffers.
             self.phase = Phase.PAUSED
             yield Pause(decision.pause_s)
         else:
@@ -288,6 +289,7 @@ class GroupMachine:
     def _worker_exited(self, event: WorkerExited) -> Iterator[Effect]:
         if self.phase is not Phase.RUNNING:
             return
+        # The node is faulty, so it leaves instead of restarting, and a spare can replace it.
         if event.exit.code == UNFIT_NODE:
             self.phase = Phase.STOPPING
             self.state = WorkerState.FAILED
@@ -298,6 +300,7 @@ class GroupMachine:
             yield StopWorkers(text, is_final=True, kind=CancelKind.WORKER_FAILED)
             return
         if event.exit.kind is not ExitKind.CLEAN:
+            # These codes mean that a restart would fail in the same way, even on another node.
             may_restart = event.exit.code not in (USAGE, DO_NOT_RETRY)
             text = f"local rank {event.local_rank}: {event.exit.text}"
             kind = _KINDS_BY_SIGNAL.get(event.exit.signal or "", CancelKind.WORKER_FAILED)

@@ -1,7 +1,7 @@
 """Counts a node's GPUs or CPU cores, to run one worker on each.
 
 NVIDIA GPUs are counted through NVML, which omits devices that a container or cgroup denies access to. AMD
-GPUs are listed in sysfs. For other devices, torch is queried in a subprocess.
+GPUs are listed in sysfs. For Intel's XPUs, torch is queried in a subprocess, to keep it out of the launcher.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ def count(kind: str, environment: Mapping[str, str]) -> int:
     """
     if kind in ("gpu", "auto") and (found := len(visible_gpus(environment))):
         return found
+    # The listed devices may not exist, so they count only if the user has explicitly requested GPUs.
     if kind == "gpu" and (found := len(unverified_gpus(environment))):
         return found
     if kind == "xpu" and (found := _torch_device_count("torch.xpu")):

@@ -8,11 +8,13 @@ some by index, and ``?omit=<mask>`` skips arrays. Healing ranks use these querie
 - 200: the serialized state follows.
 - 400: the request is malformed.
 - 403: the access token is unknown.
+- 404: the path is not that of a checkpoint.
 - 409: the published state is for a different step.
 - 425: retry later. This rank is still fetching its own share of a split download, or the digests for it.
 - 503: no state was published in time, the server is busy, or ``abort`` was called.
 
-Transfers read the trainer's live arrays, so call ``withdraw`` before modifying them.
+``transport.HTTPTransport`` owns the server, and publishes the state when a peer must heal. Transfers read the
+trainer's live arrays, so call ``withdraw`` before modifying them.
 
 Each connection has a daemon thread. No lock is held while data is sent.
 """

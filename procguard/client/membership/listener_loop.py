@@ -172,6 +172,7 @@ class ListenerLoop:
     def _perform(self, effects: tuple[Effect, ...]) -> None:
         for effect in effects:
             if isinstance(effect, ToLighthouse):
+                # A one-way message takes the other connection, where a lost request cannot delay it.
                 send = self._transport.send_one_way if effect.one_way else self._transport.send
                 send(self._codec.encode(effect.message))
             elif isinstance(effect, ToTrainer):

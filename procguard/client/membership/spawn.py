@@ -4,12 +4,11 @@
 moment, the forked child inherits the pipe, and ``subprocess`` blocks until that child exits. For a data
 loader worker, that can take hours. This module uses ``posix_spawn``, which needs no pipe.
 
-The new process imports this module too, so it uses no third-party packages.
+``listener_hosts`` starts the trainer's heartbeat process in this way. The new process imports this module
+too, so it uses no third-party packages.
 
-``fork`` would break ZeroMQ, and ``multiprocessing`` would import the training script again. A fork lock can
-deadlock and misses forks from C. The guard uses one anyway, because it must set working directories and
-report why programs fail to start. Trainers often crash in their first steps, so the first quorum waits up to
-five seconds for the spawned listener.
+``fork`` would break ZeroMQ, and ``multiprocessing`` would import the training script again. A lock that keeps
+other threads from forking could deadlock, and would miss forks from C.
 """
 
 from __future__ import annotations

@@ -73,6 +73,7 @@ class StateCheck:
 
     def checksum(self, state: Any, *, heals: bool, healed_at: int | None = None) -> StateChecksum:
         sums = state_sums(state, self._excluded_keys, self._device_sums)
+        # The weighted sum detects more, but a peer of an earlier release knows only the plain one.
         return StateChecksum(heals, (sums.plain,), healed_at, sums.weighted)
 
     def digest(self, state: Any) -> int:

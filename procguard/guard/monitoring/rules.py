@@ -123,6 +123,7 @@ class WorkerHealth:
             case Started():
                 self.pid = event.pid
                 self._begin(now)
+                # A process that was adopted from a previous guard is assumed to have sent it ``READY=1``.
                 self._ready = event.adopted
                 return ()
             case Ended():
@@ -186,6 +187,7 @@ class WorkerHealth:
         self._start_period_handled = False
         self._extended_until = -math.inf
         self._idle = IdleCheck(rules)
+        # Request numbers continue, so that a late response from the previous process matches no request.
         last_request = self._url.number if self._url is not None else 0
         self._url = UrlCheck(rules.url, now, last_request) if rules.url and now is not None else None
         samples = rules.idle_fails and self._alive and self.pid is not None
@@ -313,6 +315,7 @@ class WorkerHealth:
     def _on_usage_sample(self, event: Sampled, now: float) -> tuple[Effect, ...]:
         if self._sample_due is None:
             return ()
+        # Sampling all descendants costs more, so ``IdleCheck`` requests that only if the root looks idle.
         if not event.whole_tree:
             needs_tree_sample = self._idle.sample_root(event.usage, now)
             recovered = self._record_activity(Cause.IDLE) if self._idle.busy else ()

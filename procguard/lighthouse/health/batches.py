@@ -5,10 +5,11 @@ replica B. The retry has three possible outcomes:
 
 - B succeeds: the batch is fine, so A is faulty.
 - B fails and A succeeds: the batch is bad.
-- Both fail: the batches are rotated again.
+- Both fail: the batches are rotated again. A batch that keeps failing in this way is only *suspected*.
 
 ``Review`` calls ``review`` after a failed attempt, and ``on_commit`` after a commit. The next quorum carries
-``shift`` and ``bad`` to the replicas.
+``shift`` and ``bad`` to the replicas. With ``skip_bad_batches``, they skip all of those batches. Otherwise, a
+batch that is *certain* to be bad raises an error for the user.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ class Batches:
     def review(self, reports: Mapping[str, StepReport], *, can_rotate: bool) -> Findings:
         """Evaluate the replicas' reports on one failed attempt at the step.
 
-        If ``can_rotate`` is False, every replica that reported an error is blamed.
+        ``can_rotate`` is False if a surviving replica has sent no report. No retry can then test the batches,
+        so every replica that reported an error is blamed.
         """
         findings = Findings()
         # ``LOCAL`` is an error in the replica's own training loop. Other failures say nothing about its

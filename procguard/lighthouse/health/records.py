@@ -2,6 +2,9 @@
 
 A *member* is a replica that has joined a job. A member that keeps making steps fail is *quarantined*, that
 is, excluded from quorums. To *heal* is to load the training state from a peer.
+
+The decisions are elsewhere: ``review`` counts errors and blame, ``quarantine`` excludes and readmits members,
+``hangs`` evicts hung ones, and ``assessment`` derives the job's state.
 """
 
 from __future__ import annotations
@@ -121,6 +124,7 @@ class MemberHealth:
     wrong_results: list[int] = field(default_factory=list)
     """The job's commit count at each of the member's recent wrong results."""
     strikes: int = 0
+    """The strikes of all recent quarantines, whereas ``Quarantine.strikes`` counts those of one."""
     was_quarantined_for_errors: bool = False
     """Whether the member's last quarantine was for errors. If so, its next commit resets ``strikes``."""
     has_tried_healing: bool = False

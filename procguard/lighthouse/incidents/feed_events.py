@@ -6,6 +6,10 @@ stalls.
 
 A replica has *diverged* if its state checksum differs from its peers', and is *outvoted* if it differs from a
 strict majority. It *heals* by loading the state of a peer, its *source*.
+
+So that each change is reported once, ``feed.Feed`` remembers the last quorum's remaining ``members``, whether
+it ``has_lost_member`` since, and which replicas are known to be ``diverged`` or ``stopping``.
+``record_dropout`` lets ``health.assessment`` blame a missing replica if the job then stalls.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ _FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)$', re.MULTILINE)
 def add_quorum(job: Job, quorum: Quorum, has_failed: bool, now: float) -> None:
     """Add a new quorum, preceded by the replicas that it leaves out and those that join it.
 
-    Nothing is added if the members are unchanged, unless the last step ``has_failed``.
+    Nothing is added if the members are unchanged, unless the last step ``has_failed`` or lost a member.
     """
     feed = job.feed(now)
     members = {participant.replica_id: participant.incarnation for participant in quorum.participants}
@@ -150,6 +154,7 @@ def add_divergence(job: Job, quorum: Quorum, divergence: Divergence, now: float)
         return
     differing = divergence.odd
     if not divergence.majority:
+        # No replica can be named. If one of them is known to have diverged, the difference is not news.
         is_explained = not feed.diverged.isdisjoint(differing)
         if not is_explained and not feed.has_divergence_without_majority:
             feed.has_divergence_without_majority = True

@@ -1,7 +1,8 @@
 """Tells launchers whether their job has ended, and which replica groups they can stop. Does no I/O.
 
-In a job with replicas, each launcher periodically sends the status of its node's groups, and ``Core`` calls
-``report``. With replica A on node 0 and B on node 1:
+A *launch* is one start of a job by the user, with all its restarts, and an *epoch* is one start of the
+lighthouse. In a job with replicas, each launcher periodically sends the status of its node's groups, and
+``Core`` calls ``report``. With replica A on node 0 and B on node 1:
 
 1. Both launchers report a running group. The answer has a *view*, a summary of the launch's ``JobRecord``.
 2. The lighthouse restarts. Each report carries the last view that its launcher has received, from which
@@ -41,6 +42,7 @@ class Launchers:
 
     def report(self, peer: bytes, report: LaunchReport, now: float) -> None:
         """Apply a launcher's report, and send a reply over the connection ``peer``."""
+        # A launch keeps an entry per node rank, so this bounds its memory.
         if report.node_rank >= GROUPS_KEPT_MAX:
             return
         launch = self._launch_of(report, now)

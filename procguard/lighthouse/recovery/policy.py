@@ -239,6 +239,8 @@ def _judge_nodes(
             reason = "its own gradients were NaN in the repeated step"
         elif limits.reached_limit(previous, history.incident, report.limits, has_remedy=False):
             reason = "the last failure began on it, and the job would otherwise end"
+    # If a job completes no step, a node that fails again is replaced sooner. The absence of steps means
+    # nothing if the script has never reported any.
     reports_steps = history.highest_step is not None or history.earlier_launches_s > 0
     is_stuck = reports_steps and report.last_step is None
     return nodes.with_failure(evidence, origin, report.ran_s, cluster, reason=reason, is_stuck=is_stuck)

@@ -90,6 +90,7 @@ class WorkerLines:
                 self._is_running = False
                 self._owes_cause = False
                 self._unreported_hosts -= {*event.hosts}
+                # A hang arrives with its diagnosis.
                 self._print_at = now if event.is_hang else now + DIAGNOSIS_WAIT_S
                 if event.step is not None:
                     self._setback = self._setback or _Setback(event.step, lost_s)

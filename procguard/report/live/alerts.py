@@ -58,6 +58,7 @@ class Alerts:
             # While this node stops, a departure may yet turn out to be the job's end.
             or (now - self._seen_at[incident.key] >= SETTLE_S and not is_leaving)
         ]
+        # With replicas, the lighthouse raises its own alert for a stall.
         if account.state is AccountState.STALLED and not account.has_replicas:
             # The record of such a job lists a stall only once it is over, under the same key.
             incidents.append(_stall(account, attempt, account.reason))

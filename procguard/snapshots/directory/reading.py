@@ -2,6 +2,10 @@
 
 A checkpoint has one *part* per rank, which an index file describes, and a *manifest* with the checksums of
 those files. Its *place* is the directory that holds them, which ``layouts`` determines.
+
+The *DCP files* are metadata that only ``torch.distributed.checkpoint`` needs. A large checkpoint is published
+without them (``defers_dcp``). ``complete`` in ``publishing`` adds them later, along with ``DCP_CHECKSUMS``,
+because it leaves the manifest unchanged.
 """
 
 from __future__ import annotations
@@ -119,6 +123,8 @@ class DirectoryReader:
         try:
             manifest = self._manifest(self.place_of(step))
         except (Damaged, UsageError) as error:
+            # ``UsageError`` means a newer format. The infinite count of non-finite tensors keeps an
+            # unreadable checkpoint from being preferred as the last healthy one.
             return retention.Merits(isinstance(error, UsageError), math.inf)
         merits = retention.Merits(manifest.is_milestone, manifest.non_finite, manifest.time)
         if merits.is_milestone:

@@ -56,7 +56,10 @@ class MirrorLink:
         return Peer(host, reply["port"], reply["token"], tuple(ranks))
 
     def pair(self, session: str, ranks: Sequence[int], keep: str, watch: Peer) -> None:
-        """Have the service hold the mirrors of ``ranks``, and watch a node. See ``MirrorStore.expect``."""
+        """Have the service hold the mirrors of ``ranks``, and detect the loss of the node ``watch``.
+
+        It frees its existing mirrors, except those of ``ranks`` if ``keep`` names a snapshot.
+        """
         self._call(op="pair", session=session, ranks=ranks, keep=keep, watch=msgspec.to_builtins(watch))
 
     def drop(self) -> None:

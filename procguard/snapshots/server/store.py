@@ -147,7 +147,8 @@ class SnapshotStore:
     def set_trust(self, *, is_trusted: bool) -> bool:
         """Set whether to load a snapshot again from which the last attempt resumed without completing a step.
 
-        Returns whether there is such a snapshot. Call it only while no workers run.
+        Returns whether there is such a snapshot. It may be the cause of the failures, so the recovery policy
+        can choose older state. ``agent.group.recovery`` calls this, and must do so while no workers run.
         """
         with self._lock:
             # ``resumes`` counts the loads since the last step. At ``RESUMES_MAX``, a resume prefers older

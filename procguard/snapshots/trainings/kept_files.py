@@ -1,6 +1,8 @@
 """Keeps copies of a finished training's best model in its directory, for the restarts after its end.
 
 Frameworks find that model by its path, which a later training may overwrite and the script may delete.
+
+``adapters.auto.companion_files`` keeps a tokenizer and a model's custom code for exports in the same way.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ class KeptFiles:
             _log.warning("A restart depends on the model in %s, which could not be copied: %s", root, error)
 
     def duplicate(self, name: str) -> None:
-        """Keep the files under another name too, where a later ``store`` does not replace them."""
+        """Before a rewind, copy the files to another name, where the next ``store`` cannot replace them."""
         if isinstance(self._directory, Path):
             with suppress(FileNotFoundError):
                 shutil.copytree(self._directory / self._name, self._directory / name, dirs_exist_ok=True)

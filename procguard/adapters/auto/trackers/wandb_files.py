@@ -1,4 +1,8 @@
-"""Reads the ``.wandb`` file of an offline run, which has the block format of LevelDB's log."""
+"""Reads the ``.wandb`` file of an offline run, which has the block format of LevelDB's log.
+
+A restarted process writes a new file, whose rows would begin at 0 again. ``trackers.wandb`` continues the
+numbering from the previous file's ``next_step``.
+"""
 
 from __future__ import annotations
 

@@ -50,8 +50,11 @@ class DeviceMap:
         of_live = live.device if isinstance(live, torch.Tensor) and not live.is_meta else CPU
         if not self._by_key:  # an earlier release or a job without accelerators has saved the state
             return of_live
+        # The tensor was in host memory, as Adam's ``step`` is even if its parameter is on a GPU.
         if key not in self._by_key:
             return CPU
+        # An accelerator that the restarted script has chosen wins. ``CPU`` may only mean that the script has
+        # yet to create or move the tensor.
         return self._by_key[key] if of_live == CPU else of_live
 
 

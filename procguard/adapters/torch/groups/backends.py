@@ -109,7 +109,10 @@ def check_gloo_interfaces() -> list[str]:
 
 
 def has_own_route(host: str) -> bool:
-    """Return whether Gloo was given a transport, such as TLS, or another interface than that of ``host``."""
+    """Return whether Gloo was given a transport, such as TLS, or another interface than that of ``host``.
+
+    If so, ``group`` must send the tensors through Gloo, and not over ProcGuard's own TCP ring.
+    """
     if os.environ.get("GLOO_DEVICE_TRANSPORT"):
         return True
     names = os.environ.get("GLOO_SOCKET_IFNAME")

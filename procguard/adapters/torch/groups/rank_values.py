@@ -1,4 +1,4 @@
-"""Exchanges small values between the ranks of one replica, without pickle."""
+"""Exchanges small values between the ranks of one replica, or of a job without replicas, without pickle."""
 
 from __future__ import annotations
 

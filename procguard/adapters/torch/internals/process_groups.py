@@ -29,7 +29,11 @@ def nccl_options(timeout: timedelta) -> Any:
 
 
 def find_dec_pending_event_queries() -> Callable[[], object] | None:
-    """Return ``at::cuda::CUDAGraph::dec_pending_event_queries``, which has no Python binding."""
+    """Return ``at::cuda::CUDAGraph::dec_pending_event_queries``, which has no Python binding.
+
+    In PyTorch 2.6, capturing a CUDA graph blocks until a count of pending collectives is zero. NCCL's
+    watchdog normally lowers that count, and ``groups.nccl`` does so in its place.
+    """
     if not torch.__version__.startswith("2.6."):
         return None
     return getattr(ctypes.CDLL(torch._C.__file__), "_ZN2at4cuda9CUDAGraph25dec_pending_event_queriesEv", None)

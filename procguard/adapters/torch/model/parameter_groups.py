@@ -26,7 +26,11 @@ def local_tensors(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> None:
-    """Add the missing ``groups``, and make the script's own later ``add_param_group`` of each a no-op."""
+    """Add the missing ``groups``, and make the script's own later ``add_param_group`` of each a no-op.
+
+    The saved state loads only into the same groups. A restarted script may then repeat its call, and PyTorch
+    would reject parameters that are already in a group.
+    """
     optimizer = getattr(optimizer, "optimizer", optimizer)  # unwraps Accelerate's optimizer
     add = optimizer.add_param_group
     restored = [set(map(id, group)) for group in groups]

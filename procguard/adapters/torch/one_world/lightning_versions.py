@@ -1,4 +1,8 @@
-"""What a version of Lightning must have, so that its loop can be followed."""
+"""What a version of Lightning must have, so that its loop can be followed.
+
+ProcGuard wraps or reads these mostly private attributes of the ``Trainer`` to save and resume it. They are
+checked first, so that a version that lacks one gets an error that names it.
+"""
 
 from __future__ import annotations
 

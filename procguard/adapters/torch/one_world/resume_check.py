@@ -60,7 +60,8 @@ class ResumeCheck:
     def resumed(self, resumed: Resumed, *, was_faulty: bool = False) -> None:
         """Load the first attempt's fingerprint, and begin to record the repeated step.
 
-        Call when the script is about to continue. With ``was_faulty``, the next step may differ.
+        ``Session`` calls this when the script is about to continue. ``was_faulty`` means that a NaN may have
+        begun in this step of the first attempt. The repeat should then differ, so it is not compared.
         """
         part = resumed.reader.part
         is_own = (part.rank, part.ranks) == (self._ranks.rank, self._ranks.size)

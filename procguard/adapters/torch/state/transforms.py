@@ -2,8 +2,11 @@
 
 A *transform* is any callable that a dataset holds. Scripts replace one for a later phase, as in progressive
 resizing, and a resume in that phase does not repeat the assignment. A checkpoint must not be able to run
-arbitrary code, so it can name only the script's own code, and classes from the packages whose callables
-the script's objects already held when training began.
+arbitrary code, so it can name only the script's own code, the layers of ``torch.nn``, and classes from the
+packages whose callables the script's objects already held when training began. The standard library and the
+rest of ``torch`` never count as such packages.
+
+``object_values`` saves and restores a transform's attributes. The ``ObjectGraph`` has the script's objects.
 """
 
 from __future__ import annotations

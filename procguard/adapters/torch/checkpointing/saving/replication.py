@@ -6,6 +6,9 @@ its work among the ranks. The ranks therefore compare digests of the whole tenso
 The parameters form one group, and the optimizer state another. Other large tensors are spread over
 ``BUCKETS`` groups by their paths. A frozen parameter is hashed once per *content ID*, which it keeps while it
 is unchanged.
+
+For a snapshot, ``live_state`` gathers all ranks' ``digests_by_group``, and passes them to ``compare``.
+``holders_of`` then names the ranks that share a tensor. A ``Capture`` lists the tensors to save.
 """
 
 from __future__ import annotations
@@ -145,7 +148,7 @@ def _group_of(key: str, capture: Capture) -> str | None:
     path = capture.paths[key]
     if is_dtensor(capture.tensors[key]):  # its placements name its holders
         return None
-    if key in capture.trained:
+    if key in capture.trained:  # a parameter or optimizer state, so the group is "model" or "optimizer"
         return str(path[0])
     if key in capture.aliases or capture.data[key].nbytes < COMPARED_BYTES_MIN:
         return None

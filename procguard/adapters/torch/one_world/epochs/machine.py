@@ -127,6 +127,8 @@ class EpochMachine:
 
     def batch_fetched(self, *, is_evaluation: bool) -> None:
         self.loader_read()
+        # An evaluation may not run on all ranks, so it ends no step, and a waiting one stays due. The request
+        # for a training batch has already ended the previous step.
         if is_evaluation:
             self._leave_batch()
         else:

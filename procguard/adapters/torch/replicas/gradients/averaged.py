@@ -21,8 +21,10 @@ _owners: Any = WeakTensorKeyDictionary()
 class AveragedParameters:
     """The parameters that were trainable at construction, or are now.
 
-    A restarted replica cannot know what was trained in between. The references to the other parameters are
-    weak, so that one is freed if the model drops it.
+    All replicas must average the same set. It thus omits a layer that was unfrozen and frozen again, which a
+    restarted replica cannot know of. The wrapper in ``ddp`` calls ``update`` before it reduces gradients.
+
+    The references to the other parameters are weak, so that one is freed if the model drops it.
 
     Attributes:
         tensors: in the model's order, because gradients arrive in the reverse of it.

@@ -76,6 +76,9 @@ def _summarize(group: _Group, gradients: Sequence[torch.Tensor], as_norms: bool)
     dtype = tensors[0].dtype
     if as_norms:
         return _norms_without_overflow(group, tensors)
+    # Without the outlier check, a result only has to show NaN and infinities, which a plain sum does. On a
+    # GPU, the 1-norm takes one operator for all tensors. A sum of finite float16 values would overflow too
+    # easily.
     wide = torch.float32 if dtype == torch.float16 else None
     if dtype.is_complex or not tensors[0].is_cpu:
         return _norms(group, tensors, 1, wide)

@@ -93,7 +93,11 @@ class NormHistory:
         return max(median(self._totals), self._floor) if len(self._totals) >= STEPS_MIN_FOR_EXTREMES else None
 
     def assess(self, norms: Norms, usual_before_resume: float = 0.0) -> Outlier | None:
-        """Return how ``norms`` stand out from the history, or None if they do not."""
+        """Return how ``norms`` stand out from the history, or None if they do not.
+
+        ``usual_before_resume`` is the ``usual`` norm that was saved with the training state. It is a single
+        number, so it can reveal only an unexplained outlier.
+        """
         if usual_before_resume and not self._floor:  # this process has yet to collect a history
             factor = hypot(*norms) / max([usual_before_resume, *self._totals])
             return Outlier(factor, is_extreme=True, is_unexplained=True) if factor >= UNEXPLAINED else None

@@ -1,8 +1,9 @@
 """Commits each training step atomically across all optimizers of one ``prepare`` call.
 
 Each ``PreparedOptimizer`` passes its ``step`` call here. The last optimizer to step runs the commit, and
-updates only if that succeeds. An earlier one updates immediately, after a backup that a failed commit
-restores.
+updates only if that succeeds. An earlier one updates immediately, because the rest of the step may need its
+result, as a GAN's generator needs the updated discriminator. ``Updates`` first takes a backup, which a failed
+commit restores.
 """
 
 from __future__ import annotations
@@ -31,7 +32,11 @@ _log = logging.getLogger(__name__)
 
 
 class PreparedStep:
-    """The commit logic that all optimizers of one ``prepare`` call share."""
+    """The commit logic that all optimizers of one ``prepare`` call share.
+
+    ``discovered`` has the schedulers that the script steps itself. ``duplicates`` warns if all replicas train
+    on the same batches.
+    """
 
     def __init__(
         self,
@@ -53,6 +58,8 @@ class PreparedStep:
         self._duplicates = duplicates
         self._checks_lr_decay = sampler is not None
         self._mismatches = 0
+        # A loop may skip an optimizer and so leave the step open. Through this reference, the end of the
+        # iteration calls ``end``, and ``LoopDriver`` calls ``roll_back``.
         if len(optimizers) > 1:
             loop_of(manager).prepared_step = weakref.ref(self)
 
@@ -61,7 +68,7 @@ class PreparedStep:
         return bool(self._updates.counts)
 
     def step(self, optimizer: Any, update: Callable[[], None]) -> bool:
-        """Handle one optimizer's ``step`` call. ``update`` applies its weight update."""
+        """Handle one optimizer's ``step`` call. Return whether its weight ``update`` was applied."""
         manager = self._manager
         index = self.optimizers.index(optimizer)
         if not self.has_updates:
@@ -77,7 +84,7 @@ class PreparedStep:
                 f"optimizer {index} has stepped {UPDATES_MAX} times while another has not, so the step never "
                 "ends; mark the iterations with: for step in manager.steps(n)"
             )
-        # Such a step cannot commit, so its update would only be rolled back.
+        # Neither a failed step nor a joining replica's warm-up (*rehearsal*) commits, so skip its update.
         if manager.errored() is not None or manager.is_rehearsing():
             return False
         # A background thread may still be copying the weights of the previous step.
@@ -87,6 +94,7 @@ class PreparedStep:
         return True
 
     def step_all(self) -> bool:
+        """Commit first, and then update with all optimizers. A script calls this to avoid the backups."""
         updates: list[Callable[[], None]] = []
         self._deferred = updates
         try:

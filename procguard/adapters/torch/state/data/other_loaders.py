@@ -63,6 +63,7 @@ class OtherLoaders:
         self._first_generators: dict[LoaderTracker, int] = {}
         """A checksum of each loader's own RNGs before its first pass."""
         self.has_unsaved_position = False
+        """If set, ``position`` and ``script_loaders`` report that a resume is not exact."""
         watch_loaders()
         unfollowed.training_began()
         OtherLoaders.current = self

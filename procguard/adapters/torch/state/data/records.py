@@ -230,7 +230,7 @@ class PositionRecord(_OptionalPositionEntries):
 class FollowedRecord(_WrapperEntries):
     """One loader of a hand-written loop. Most fields describe its latest pass.
 
-    Release c66d7425 stored the wrappers here, not in the position.
+    The checkpoints of an earlier release have the wrappers' entries here, not in ``position``.
     """
 
     number: int

@@ -22,6 +22,7 @@ from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.data.records import Turn, TurnsRecord
 
 TURNS_MAX = 256
+"""Every snapshot holds the turns. Beyond this many, the oldest is dropped, except for that of call 0."""
 RUN_HEAD = 2
 RUN_TAIL = 4
 """Of consecutive calls that all draw random numbers, only this many first and last ones are kept.
@@ -42,7 +43,7 @@ class Turns:
 
     Attributes:
         has_gaps: whether a turn was dropped. That matters only if old draws affect later batches, as in a
-            shuffle buffer.
+            shuffle buffer. ``caveats`` then reports that a resume is not exact.
     """
 
     def __init__(

@@ -1,4 +1,8 @@
-"""Records the arguments with which ``load_from_checkpoint`` constructs a ``LightningModule``."""
+"""Records the arguments with which ``load_from_checkpoint`` constructs a ``LightningModule``.
+
+``snapshots.export.lightning`` needs them to turn a checkpoint into Lightning's format without the script. A
+value that ``_Trial`` rejects is *omitted*, and the export then tells the user to pass it as an argument.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Detects any change to the items of many containers, without a Python call for each."""
+"""Detects any change to the items of many containers, without a Python call for each.
+
+``module_tree`` and ``settled`` use this to prove that what they cached for an earlier snapshot is still
+valid.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from typing import Any
 
 
 class Contents:
-    """The keys and values that some containers hold now. It keeps them alive, and ignores what is in them."""
+    """The keys and values that some containers hold now. It does not see changes inside of those items."""
 
     def __init__(self, containers: list[Any]) -> None:
         self._containers = containers
