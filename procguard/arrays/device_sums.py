@@ -1,7 +1,8 @@
 """Checksums tensors on their device, so that comparing a GPU state does not copy it to the host.
 
-As in ``sums``, a tensor's memory is viewed as a matrix of 64-bit words, and each row and column is
-summed. The sums of all tensors reach the host in one copy.
+As in ``sums``, a tensor's memory is viewed as a matrix of 64-bit words, and each row and column is summed.
+Those sums miss many permutations, so with ``weights``, each row also gets a sum with pseudorandom factors.
+The sums of all tensors reach the host in one copy.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ def _tensor_sums(tensor: torch.Tensor, row_bytes: int, weights: torch.Tensor | N
     sums = []
     if weights is not None:
         for block in words.split(WEIGHTED_BYTES_MAX // row_bytes):
-            # Each word and its upper half get their own weight. ``sums`` explains why.
+            # Each word and its upper half get their own weight, or changes to the highest bits would
+            # overflow and cancel.
             sums.append((block >> HALF_BITS).mul_(weights[1]).add_(block * weights[0]).sum(1))
     sums += [words.sum(1), words.sum(0)]
     return torch.cat([*(tensor.view(torch.uint8) for tensor in sums), tail])

@@ -1,8 +1,9 @@
 """Combines a Manager's arguments and environment variables into validated options.
 
-For timeouts and retries, environment variables take precedence, so that operators can tune them without
-changing code. For the lighthouse address, the job ID and the replica ID, arguments take precedence, because
-the script knows its own identity.
+For the timeouts, ``quorum_retries``, ``check_state_every`` and ``on_nonfinite``, environment variables take
+precedence, so that operators can tune them without changing code. For the lighthouse address, the job ID, the
+replica ID, the rank and the world size, arguments take precedence, because the script knows its own identity.
+They also do for ``proactive_recovery``.
 """
 
 from __future__ import annotations

@@ -22,7 +22,8 @@ def foreign_code() -> Iterator[tuple[str, str, int]]:
     """Yield the names of a module and of another package's module that has defined one of its globals.
 
     This includes what a module has imported itself. It runs none of the modules' code.
-    The number is the line at which the script defines that global, or 0.
+    The number is the line at which the script defines that global, or 0. The imports above that line
+    precede the patch, and can still be preloaded.
     """
     for name, module in sys.modules.copy().items():
         if name in HARMLESS_MODULES or not issubclass(type(module), ModuleType):

@@ -3,11 +3,11 @@
 It is deterministic and performs no I/O. An *effect* describes I/O for the caller to perform, such as sending
 a message.
 
-The event loop reads messages in batches. Handling a message only updates its sender's state. On the
-``BatchEnded`` event, the core publishes each job's failures in a single notification and tries once to form a
-quorum. In one *turn*, the loop reads batches until its inbox is empty or a time limit expires. The core
-checks timeouts only on the ``TurnEnded`` event, so that a replica does not time out while its heartbeat is
-still queued.
+The event loop reads messages in batches. Handling a message updates the state and may answer the sender, but
+forms no quorum. On the ``BatchEnded`` event, the core publishes each job's failures in a single notification
+and tries once to form a quorum. In one *turn*, the loop reads batches until its inbox is empty or a time
+limit expires. The core checks timeouts only on the ``TurnEnded`` event, so that a replica does not time out
+while its heartbeat is still queued.
 
 A lighthouse that runs inside a job can be replaced by one on another node. From the moment that this may have
 happened, the core is *fenced*: it forms no more quorums, and only informs launchers that it has retired.

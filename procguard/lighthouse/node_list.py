@@ -143,6 +143,8 @@ class NodeList:
             if request.presence is Presence.VISITING:
                 self._other_jobs.record_visit(request)
             wants_to_join = request.presence is Presence.PRESENT and not self.is_retired
+            # Reject a sender that may belong to another job with the same settings. That is judged by its
+            # command, which can be compared only once the owner has sent its own.
             if wants_to_join and self._other_jobs.may_include(request, now):
                 self._ranks.remove(request, now)
                 problem = OTHER_JOB if is_owner_known else "the lighthouse is starting"

@@ -16,7 +16,7 @@ class RankState(Enum):
     VACANT = auto()
     """The rank's node is lost, and another may take its place."""
     BARRED = auto()
-    """The rank is vacant because the script failed on it."""
+    """The rank is vacant because the script failed on it. No node moves there, as it would fail too."""
     IDLE = auto()
     """The node is responsive and wants to train, but its replica is not training."""
     PINNED = auto()

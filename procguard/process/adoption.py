@@ -36,6 +36,7 @@ class Survivors:
         self._workers = workers
         boot = proc.boot_id()
         self._records = records = book.read_all()
+        # No process survives a reboot, and its PID may now be another's.
         for worker_id in [worker_id for worker_id, record in records.items() if record.boot_id != boot]:
             book.remove(worker_id)
             del records[worker_id]

@@ -9,7 +9,8 @@ worker across restarts. A process belongs to a worker if it:
 - descends from such a process.
 
 One exception is the worker's monitor process, called its *listener*. The listener must outlive the worker in
-order to report the worker's exit to the lighthouse (the coordination server).
+order to report the worker's exit to the lighthouse (the coordination server). The other is
+``torch_shm_manager``, which frees the worker's shared memory.
 
 The application that embeds the supervisor may have children of its own, whose exit statuses must not be
 consumed. The application's children either share the supervisor's session or lead their own session. A zombie
@@ -172,6 +173,7 @@ class OrphanFinder:
             if not owners.in_exec:
                 return found
             time.sleep(EXEC_PAUSE_S)
+        # These have stayed empty in every attempt, so later searches do not wait for their ``exec``.
         if len(self._without_environment) > WITHOUT_ENVIRONMENT_MAX:
             self._without_environment.clear()
         self._without_environment |= owners.in_exec

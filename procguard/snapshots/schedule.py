@@ -167,8 +167,8 @@ class Schedule:
         drop_mirrors = self._update_mirrors(agreed)
         if last.copy_to is not None and (agreed.copy_failed or agreed.lacks_memory):
             self.buffers.remove(last.copy_to)
-            # If memory ran out, release the buffer of the failed copy and do not allocate any more buffers,
-            # unless dropping the mirrors makes room for them.
+            # If memory ran out, release the buffer of the failed copy and do not allocate any more buffers.
+            # They would not fit either, unless dropping the mirrors makes room for them.
             if agreed.lacks_memory:
                 buffer_to_release = last.copy_to
                 if not drop_mirrors:
@@ -177,6 +177,7 @@ class Schedule:
             else:
                 # This buffer has no valid snapshot, so it is overwritten first.
                 self.buffers.insert(0, last.copy_to)
+            # That checkpoint depended on the failed copy, so it is due again.
             if last.write_checkpoint:
                 self._buffer_being_saved = None
                 self.request_checkpoint()

@@ -200,6 +200,7 @@ class DiskStatus:
         return False
 
     def watch_for_publication(self, step: int) -> None:
+        """After this rank has staged its part, record whether the other ranks complete the checkpoint."""
         threading.Thread(target=self._await_publication, args=(step,), daemon=True).start()
 
     def record_checkpoint(self, step: int) -> None:

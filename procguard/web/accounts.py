@@ -60,5 +60,6 @@ def with_account(job: JobView) -> JobView:
     return job._replace(
         health=health,
         outcome=OutcomeView(outcome, account.step, account.has_ended, account.steps_lost),
+        # ``steps_at_risk`` is None if ProcGuard has saved no state for this job.
         saved=saved if account.steps_at_risk is not None or saved.is_failing else None,
     )

@@ -31,7 +31,7 @@ def render_metrics(
         guard: The guard's status, or None if this server has no guard.
         lighthouse: The lighthouse's status, or None if it is unreachable or not configured.
         has_lighthouse: Whether a lighthouse is configured.
-        job: A launcher's job that the lighthouse does not show.
+        job: A launcher's job that the lighthouse does not show. ``lighthouse`` then has no jobs.
     """
     registry = CollectorRegistry()
     metrics = [*_guard_metrics(guard), *_lighthouse_metrics(lighthouse, has_lighthouse)]

@@ -1,8 +1,8 @@
 """Messages between a trainer and its listener.
 
 The *listener* is a helper process that sends the trainer's heartbeats to the lighthouse (the quorum server),
-and forwards the lighthouse's failure notifications. Messages are validated even though both sides run the
-same release, because a trainer may crash in the middle of a write.
+and forwards the lighthouse's failure notifications. The *link* is the socket between the two. Messages are
+validated even though both sides run the same release, because a trainer may crash in the middle of a write.
 
 An *epoch* identifies one start of the lighthouse. An *incarnation* of a replica lasts from when it joins the
 job until it fails or leaves.
@@ -46,7 +46,10 @@ class Joined(NamedTuple):
     """The listener forwards the notifications that follow this sequence number."""
     settings: Settings
     serve_at: Text
-    """The host on which the listener starts the server that coordinates the replica's ranks, or empty."""
+    """The host on which the listener starts the *group server*, or empty if it starts none.
+
+    That server merges the quorum requests and commit votes of the replica's ranks.
+    """
 
 
 class InQuorum(NamedTuple):

@@ -17,7 +17,7 @@ PREFIX = "X_PROCGUARD_PROGRESS="
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A progress report. Each one holds the sender's full status, so lost reports need not be resent.
+    """A progress report. The trainer's own reports hold its full status, so lost ones need not be resent.
 
     A process with a ``Manager`` reports each step and each wait for peers. The JSON keys must stay compatible
     with earlier releases.

@@ -39,6 +39,7 @@ class FollowedTrial:
         return ReportsRecord(by_step=dict(self.reported), judged_steps=sorted(self.judged_steps))
 
     def load(self, record: ReportsRecord) -> list[str]:
+        """Repeat the saved reports. The result lists what could not be restored, which is nothing."""
         for step, value in record["by_step"].items():
             if step not in self.reported:
                 self.trial.report(value, step)

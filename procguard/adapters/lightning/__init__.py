@@ -1,7 +1,10 @@
 """ProcGuard for Lightning: ``Trainer(strategy=ProcGuardStrategy(min_replica_size=2))``.
 
 The ``strategy`` module implements the training step, and the ``ranks`` module handles collectives and
-sharding within a replica. All use of Lightning's private API is confined to the ``internals`` module.
+sharding within a replica. The other modules support them, and ``internals`` has this package's uses of
+Lightning's private API.
+
+This package is for jobs with replicas. ``adapters.torch.one_world.lightning`` serves those without.
 """
 
 from __future__ import annotations

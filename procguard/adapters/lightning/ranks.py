@@ -1,4 +1,12 @@
-"""Devices, collectives and sharded state for the ranks within one replica of a Lightning job."""
+"""Devices, collectives and sharded state for the ranks within one replica of a Lightning job.
+
+This is the base class of ``strategy.ProcGuardStrategy``, which adds the training step. Lightning writes
+checkpoints and logs on global rank 0, so that subclass calls ``_set_replica_index`` whenever the replicas
+elect their writer. Until the first election, every replica has index 0.
+
+``BaseStrategy`` wraps Lightning's private API as ``use_device``, ``use_mesh``, ``materialize`` and
+``is_in_hook``.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +41,7 @@ class ReplicaStrategy(BaseStrategy):
         self._replica = replica
         self._mesh: Any = None
         self._has_started_training = False
+        """Set by ``ProcGuardStrategy`` when a ``fit`` has loaded its state and is about to train."""
 
     @property
     def parallel_devices(self) -> list[torch.device] | None:
@@ -60,7 +69,10 @@ class ReplicaStrategy(BaseStrategy):
         super().setup_environment()
         self._replica.connect_ranks(self.root_device)
         self.world_size = self._replica.ranks
+        # The index is 0 at first. A later call, such as ``test`` after ``fit``, keeps the elected one.
         self._set_replica_index(self.global_rank // self.world_size)
+        # A script applies ``fully_shard`` in ``configure_model``, where it expects the ``self.device_mesh``
+        # that Lightning's ``ModelParallelStrategy`` would provide.
         if dist.is_initialized() and is_overridden("configure_model", self.lightning_module):
             self._mesh = self._mesh or init_device_mesh(
                 self.root_device.type,
@@ -89,6 +101,8 @@ class ReplicaStrategy(BaseStrategy):
         The value is False while Lightning sets up the training data. Otherwise Lightning would add a
         ``DistributedSampler`` to data that ``ElasticLoader`` already shards.
         """
+        # ``self.log`` runs inside a hook of the module or a callback, and Lightning adds its sampler outside
+        # of hooks.
         is_logging = self._has_started_training and self.is_in_hook
         return self.world_size > 1 and (is_logging or not self.lightning_module.trainer.training)
 
@@ -116,6 +130,7 @@ class ReplicaStrategy(BaseStrategy):
         super().model_to_device()
 
     def load_model_state_dict(self, checkpoint: Any, strict: bool = True) -> None:
+        """Load a checkpoint's full tensors. If the model is sharded, ``loading_whole`` shards them."""
         with loading_whole([self.lightning_module], []):
             super().load_model_state_dict(checkpoint, strict)
 
@@ -124,8 +139,9 @@ class ReplicaStrategy(BaseStrategy):
             super().load_optimizer_state_dict(checkpoint)
 
     def teardown(self) -> None:
+        """Bypass ``ParallelStrategy.teardown``, which requires Lightning's cluster environment."""
         if self.lightning_module is None or not is_sharded(self.lightning_module):
             Strategy.teardown(self)
-        else:  # do not move a sharded model to the CPU
+        else:  # as ``Strategy.teardown``, but without moving the sharded model to the CPU
             for part in (self.precision_plugin, self.accelerator, self.checkpoint_io):
                 part.teardown()

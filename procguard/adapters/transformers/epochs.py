@@ -4,7 +4,9 @@ A replica that *heals* (loads state from a peer) may jump to another epoch, but 
 local loop variables that cannot be updated. Trainer is therefore configured to run all of training as one
 long epoch, and this module derives the real epoch boundaries from ``global_step``.
 
-``Epochs`` is itself the first callback, so it also receives the events that it emits.
+``Epochs`` is itself the first callback, so it also receives the events that it emits. ``ProcGuardTrainer``
+calls the methods that are not events: ``state``, ``resume`` and ``on_heal`` for snapshots and heals, ``save``
+and ``load`` for Trainer's own checkpoints, and ``end_if_requested``. It also acts on ``needs_step_hooks``.
 """
 
 from __future__ import annotations

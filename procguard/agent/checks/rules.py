@@ -1,6 +1,9 @@
 """Decides which readings prove that a node is faulty. Does no I/O.
 
 Only positive evidence counts. A query that is unsupported or times out is inconclusive.
+
+``hardware`` takes the readings. It keeps those from startup as the *baseline*, so that an old memory error or
+a port that was never active does not count as a fault.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ INFINIBAND = "infiniband"
 PRODUCT = "matmul"
 ALL_REDUCE = "all-reduce"
 WRONG_PRODUCTS_MIN = 2
+"""Each device computes a known product several times. An error is proof only if it recurs."""
 RING_NODES_MIN = 3
 """Two nodes cannot determine which of them is at fault."""
 _RECOVERY_ACTIONS = {

@@ -1,7 +1,7 @@
 """Parses the command line of ``procguard-run``, with torchrun's option names and environment variables.
 
-Everything after the script is passed to the script unchanged. As in torchrun, a missing option falls back to
-the environment variable ``PET_<NAME>``.
+Everything after the script is passed to the script unchanged, except for a ``--`` that separates the two. As
+in torchrun, a missing option falls back to the environment variable ``PET_<NAME>``.
 """
 
 from __future__ import annotations

@@ -23,6 +23,9 @@ tells arriving launchers the directory.
 
 A random ``token`` identifies each launcher: ``record.holder`` is the writer's, and ``answer.owner`` is that
 of the launcher that started the answering lighthouse.
+
+An *epoch* is a lighthouse's generation number. A launcher ``is_alone`` if its job has one node. No other can
+take over then, so its lease only publishes the address, and is not renewed.
 """
 
 from __future__ import annotations

@@ -51,6 +51,7 @@ class Observed(NamedTuple):
     is_stop_requested: bool = False
     """Whether the workers have announced that they are exiting on request."""
     has_job_ended: bool = False
+    """Whether the launcher has learned that the whole job has ended, which rules out a restart."""
     drain: RoundCanceled | None = None
     """Set if an operator drains a node. Workers that exit on request are then restarted."""
     is_on_trial: bool = False

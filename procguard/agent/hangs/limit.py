@@ -27,7 +27,10 @@ PASSED_S = 10.0
 
 
 class Activity(Enum):
-    """Why waiting may help a worker whose stack does not move. ``positions`` reports it."""
+    """Why waiting may help a worker whose stack does not move.
+
+    ``positions`` reports it, and ``HangDetector`` does not count such a worker as standing still.
+    """
 
     CHILD_PROCESS = "a worker waits for its own child process"
     COMPUTATION = "a worker is computing"

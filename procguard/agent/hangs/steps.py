@@ -2,6 +2,10 @@
 
 A *round* lasts from one (re)start of a node's workers to the next. Many scripts report steps only on rank 0,
 so nothing is counted on a node whose ranks have never reported a step. This module does no I/O.
+
+``HangDetector`` calls these methods. ``GroupMachine`` stops restarting once the count reaches
+``--stalled-restarts``. Without replicas, the recovery policy decides that, from facts such as
+``has_renewed_timer``.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ class Steps:
     Args:
         allow_rollback: If False, a step counts as new if it exceeds the highest step of all earlier rounds.
             If True, only the previous round is considered, which allows the job to roll back to an older
-            checkpoint.
+            checkpoint. It is True for replicas.
     """
 
     def __init__(self, *, allow_rollback: bool = False) -> None:

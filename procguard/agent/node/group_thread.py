@@ -66,6 +66,7 @@ class GroupThread:
 
     def stop(self, number: int) -> None:
         """Stop the workers with a signal. Thread-safe."""
+        # An agent that is still connecting cannot take the signal. It will start no workers, so abandon it.
         if not self.link.send_signal(number, is_stop=True):
             self._end(SIGNAL_BASE + number)
 

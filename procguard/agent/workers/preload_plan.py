@@ -1,6 +1,7 @@
 """Combines the imports that the workers reported into a list of modules to preload. Does no I/O.
 
-To speed up restarts, a *standby* process imports these modules in advance and later forks the new workers.
+To speed up restarts, a *standby* process imports these modules in advance and later forks the new workers. An
+import can create state that does not survive a fork, so packages must be on an allowlist.
 
 A report comes from ``hook.import_log``. Each of its ``modules`` is a name, a file, and an index into
 ``changes``, which lists the environments in which the imports ran. ``own`` names the user's modules, which

@@ -68,7 +68,8 @@ class StandbyProcess:
     def load(self, plan: Mapping[str, Any], should_rest: Callable[[bool], bool]) -> Any:
         """Import modules. The standby is suspended while ``should_rest(is_cpu_busy)`` is true.
 
-        This takes the place of ``nice``, which the workers would inherit and could not undo.
+        That keeps its imports from slowing training. It takes the place of ``nice``, which the workers would
+        inherit and could not undo.
         """
         self._send(plan, IMPORT_TIMEOUT_S)
         answer = select.poll()

@@ -1,7 +1,8 @@
 """Transfers DTensors to a replica that heals (loads a peer's state).
 
 Each rank sends its local shard and the layout; nothing is gathered. A device mesh holds process groups and
-cannot be serialized, so the receiver rebuilds each DTensor on its own equivalent mesh.
+cannot be serialized, so the receiver rebuilds each DTensor on its own equivalent mesh. ``TrainState`` calls
+``pack`` on the sender, and uses an ``Unpacker`` on the receiver.
 
 This module never imports PyTorch: if a DTensor exists, PyTorch is already loaded.
 """
@@ -117,7 +118,10 @@ class Unpacker:
         return distributed_like(layout, self._reuse_or_move(value["local"], local(own), device))
 
     def write(self) -> None:
-        """Copy the peer's values into the reused tensors. Call it once, after the whole state is unpacked."""
+        """Copy the peer's values into the reused tensors.
+
+        Call it once, after the whole state is unpacked, so that a mismatch leaves this rank's state intact.
+        """
         for own, fetched in self._writes:
             own.copy_(fetched)
 

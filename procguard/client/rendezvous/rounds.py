@@ -2,6 +2,8 @@
 
 A *node* is one agent with its workers. A *round* is one completed rendezvous, which assigns the nodes their
 ranks. Each restart of the workers begins a new round. A *run* is the whole job, across all of its rounds.
+
+``standalone``, ``lighthouse_rendezvous`` and ``agent.discovery.torch_rendezvous`` implement ``Rendezvous``.
 """
 
 from __future__ import annotations

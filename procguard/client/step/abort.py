@@ -100,7 +100,11 @@ class FencedAbort:
             return self._aborted_id == quorum_id
 
     def abort_quorum(self, quorum_id: QuorumId, reason: str, *, keep_transfers: bool = False) -> None:
-        """Abort the collectives and state transfers of ``quorum_id``, unless it is no longer current."""
+        """Abort the collectives and state transfers of ``quorum_id``, unless it is no longer current.
+
+        ``StepDriver`` sets ``keep_transfers`` if a collective fails while a peer downloads this replica's
+        state. Otherwise, a transfer that outlasts the collective's timeout could never finish.
+        """
         with self._lock:
             current = self._fence.current
             if current is None or current.quorum_id != quorum_id:

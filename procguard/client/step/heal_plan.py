@@ -55,7 +55,11 @@ class RecoveryPlan(NamedTuple):
     waiting: tuple[int, ...]
     """The replicas that are behind and will heal in a later step."""
     contributors: tuple[int, ...]
-    """The replicas whose gradients count: all of ``up_to_date``, or just the first if ``is_initial_sync``."""
+    """The replicas that need no heal: all of ``up_to_date``, or just the first if ``is_initial_sync``.
+
+    Normally, their gradients are those that count. ``machine`` adjusts that for a synchronous quorum, for
+    spares and for replicas that abstain.
+    """
     is_initial_sync: bool
     """Whether no step has been committed yet, and all replicas must first load one replica's state."""
     divergence: Divergence | None = None

@@ -76,7 +76,7 @@ class StateExchange:
             with current.queued_cuda_work.wait_and_use_side_stream():
                 state = self._state.save(stall.total_seconds(), current.snapshot)
                 self._transport.send_checkpoint(list(plan.destinations), plan.step, state, stall)
-        except UnsupportedState:
+        except UnsupportedState:  # the state cannot be serialized, so a retry would fail too
             raise
         except CheckpointError as error:
             _log.warning("No state was served: %s", error)
@@ -95,6 +95,7 @@ class StateExchange:
                 current.state = fetch_state(self._transport, quorum, plan, self._rank, stall, read_own)
         except CheckpointError as error:
             _log.warning("Healing from %s failed; retrying in the next step: %s", source.replica_id, error)
+            # If the step has already failed or was aborted, the heal is not the cause to report.
             if current.error is None and not self._abort.was_aborted(quorum.quorum_id.packed):
                 self._recorder.fail(Failure.HEAL, error)
         else:

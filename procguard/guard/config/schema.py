@@ -302,6 +302,7 @@ def _expanded_size(value: object, sizes: dict[int, int]) -> int:
 
 
 def _unknown_adapter_keys(communication: CommunicationConfig) -> Iterator[Violation]:
+    """Check that the extra keys are plain data of bounded size, and valid if the adapter is a built-in."""
     kind = communication.adapter_type
     config = communication.adapter_config
     try:

@@ -3,6 +3,9 @@
 Idle detection must cover the worker's whole process tree, or a shell that waits for a busy trainer would look
 hung. Sampling the tree costs seven times as much as sampling the root process, so the tree is sampled only
 when the root becomes idle and when the idle timeout expires.
+
+``rules.WorkerHealth`` drives both. A worker is *idle* if it writes no output and stays below both configured
+thresholds, so one that holds much memory never counts as idle.
 """
 
 from __future__ import annotations

@@ -108,7 +108,7 @@ _thread_local = threading.local()
 
 
 def in_hook() -> bool:
-    """Return whether the caller is running inside a hook."""
+    """Return whether the caller is inside a hook. ``handler`` must not let it wait for its own recovery."""
     return getattr(_thread_local, "runs_hook", False)
 
 

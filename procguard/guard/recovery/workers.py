@@ -168,6 +168,7 @@ class Workers:
         return WorkerView(
             state=state,
             wanted=record.wanted,
+            # ``left_out`` is why a worker gets no automatic restart, or empty.
             stays_stopped=bool(record.left_out),
             takes_tasks=config is None or config.takes_tasks,
             may_restart=config is None or config.restart != "never",

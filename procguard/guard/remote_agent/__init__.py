@@ -4,6 +4,8 @@
 * ``launcher``: connects the state machine to a process manager and a health monitor.
 * ``guard_link``: the HTTP connection to the guard.
 * ``log_sender``: uploads the worker's output.
+* ``obituary``: reports the worker's exit to a lighthouse.
+* ``record_file``: keeps the agent's state across its restarts.
 * ``cli``: the command-line entry point.
 """
 

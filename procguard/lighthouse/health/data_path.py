@@ -8,6 +8,10 @@ that the link between A and B breaks, while both still reach the lighthouse:
 2. ``_on_probe_result`` learns that A cannot reach B, and confirms that with a second probe.
 3. The step is aborted instead of timing out. Before the next quorum, ``review`` reads ``failed_links`` and
    quarantines one end. With ``quarantine_after`` at 0, quarantines are off, and so is this abort.
+
+``check`` also aborts a step in two other cases. A member has reported a local error, which not every backend
+passes on to its peers (``abort_if_failed``). Or a member that an operator has asked to stop waits too long
+for a busy peer (``abort_if_drained``).
 """
 
 from __future__ import annotations

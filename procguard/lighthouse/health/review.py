@@ -4,10 +4,14 @@
 
 - a *blame score* of 3. It rises by 1 for each failed step that ``attribution`` traces to the replica, for
   example because it made its peers time out. Each commit lowers it by ``CREDIT_PER_COMMIT``.
-- 3 *errors* that the replica has reported itself since its last commit;
+- one failed step, if a network probe has confirmed its fault;
+- 3 *errors* that the replica has reported itself since its last commit, or more if its earlier errors have
+  proved transient (``_reset_errors``);
 - non-finite gradients in 3 steps in a row;
 - 3 proven wrong results;
 - a ``pending_blame``, which ``outliers`` sets between quorums, for example on a straggler.
+
+``Quarantines.impose`` spares a replica without which the job cannot continue. A limit of 0 spares all.
 
 An error may be the data's fault. If A raises on batch 7, the retry gives that batch to B (see ``batches``).
 If B succeeds, A ``is_at_fault``, and only then can its errors quarantine it. If the error follows the batch,
@@ -43,7 +47,8 @@ _NO_STEP = StepReport()
 def nonfinite_blames(streaks: Mapping[str, int], limit: int) -> dict[str, Blame]:
     """Blame the replicas whose gradients were non-finite for ``limit`` steps in a row.
 
-    No replica is blamed unless at least half of the replicas have finite gradients.
+    No replica is blamed unless at least half of the replicas have finite gradients. Otherwise, the cause may
+    be one that they share.
     """
     if 2 * sum(not streak for streak in streaks.values()) < len(streaks):
         return {}

@@ -295,7 +295,7 @@ class Run:
             self._restart_for(DRAIN, f"{name} is being drained", name)
 
     def record_time(self, now: float) -> None:
-        """Measure how long the round runs. Call this after each change."""
+        """Measure how long the round runs, for the recovery policy. Call this after each change."""
         if not self.cancel_reason and self._running_since is None:
             self._running_since = now
         elif self.cancel_reason and self._running_since is not None:

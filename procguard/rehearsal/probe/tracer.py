@@ -1,7 +1,8 @@
 """Records each optimizer update of one process, and injects the next fault.
 
-Each injected fault leaves a file in the run's directory, so a restarted worker knows which one is next. For a
-preemption, that file also makes ``runner`` send SIGTERM to the launcher.
+A rehearsal compares these records with those of a run without faults, the *reference*. ``Numbering`` numbers
+the updates across restarts. Each injected fault leaves a file in the run's directory, so a restarted worker
+knows which one is next. For a preemption, that file also makes ``runner`` send SIGTERM to the launcher.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Tracer:
     Attributes:
         fault: the fault that ends this attempt, if one is left.
         last: the number of the last update.
-        snapshot_bytes, pause_s: recorded with the next update.
+        snapshot_bytes, pause_s: a snapshot's size and cost, which ``snapshots`` sets for the next record.
     """
 
     def __init__(self, directory: RunDirectory, instructions: Instructions, passes: Passes) -> None:
@@ -50,6 +51,7 @@ class Tracer:
         self.snapshot_bytes = 0
         self.pause_s = 0.0
         self._is_warm = bool(getattr(sys.modules.get("_procguard_hook.trial"), "pending", None))
+        """Whether this worker was forked from the standby."""
         self._begun: Update | None = None
         self._variables: dict[str, str] = {}
         self._recorded_variables: dict[str, str] = {}

@@ -69,6 +69,7 @@ def _records_after(storage: Storage, step: int) -> list[str]:
     """
     names = [name for name in storage.names() if name.startswith(BEST_MODEL) and name.endswith(".json")]
     with suppress(FileNotFoundError):
+        # A script that ended at ``step`` itself did so before the abandoned steps.
         if storage.read(ENDED_FILE, BYTES_MAX) != str(step).encode():
             names.append(ENDED_FILE)
     return [*names, NAN_FILE]

@@ -101,6 +101,7 @@ def _weights_of(
 
 
 def _without_rebuilt(weights: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Drop the weights in ``_REBUILT``, and the copies of trainable tokens that tied embeddings share."""
     tokens = [name for name in weights if name.endswith(".token_adapter.trainable_tokens_delta")]
     tied = [name for name in tokens[1:] if weights[name].content == weights[tokens[0]].content]
     return {

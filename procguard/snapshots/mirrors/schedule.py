@@ -1,6 +1,9 @@
 """Decides where and when snapshots are mirrored. Does no I/O.
 
 A *mirror* is a copy of a node's snapshot in the memory of another node, which survives the loss of the first.
+
+``checkpointing.mirroring`` uses a ``Pace`` for the mirrors. ``snapshots.schedule`` uses another for the
+snapshots themselves, whose background copies slow training too.
 """
 
 from __future__ import annotations

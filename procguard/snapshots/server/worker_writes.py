@@ -1,4 +1,8 @@
-"""What the workers of this node report about the checkpoints that they write themselves."""
+"""What the workers of this node report about the checkpoints that they write themselves.
+
+The launcher can write their snapshots to disk too. Its ``writer`` reads ``idle_s``, and waits while a
+worker's own write makes progress.
+"""
 
 from __future__ import annotations
 

@@ -21,7 +21,10 @@ from procguard.transport.zmq.sockets import Context, Socket
 
 ENDPOINT = "inproc://zeromq.zap.01"
 GUEST_DOMAIN = b"procguard-guests"
-"""The ZAP domain of a socket that also accepts unlisted keys."""
+"""The ZAP domain of a socket that also accepts unlisted keys.
+
+A lighthouse uses it for *guests*, which lack the job's key and may make read-only queries, as for the status.
+"""
 _REQUEST_PARTS = 7
 # Positions in a ZAP request, which begins with the version and the request ID.
 _DOMAIN = 2

@@ -74,6 +74,7 @@ class ZmqRankServer:
         self.address = endpoint(host, port).removeprefix("tcp://")
 
     def _listen(self, host: str, bind: str | None, port: int) -> int:
+        """Bind the first free port. With port 0, ``PROCGUARD_PORT_RANGE`` can list several candidates."""
         *others, last = candidate_ports(port)
         for candidate in others:
             with suppress(UsageError):
@@ -119,6 +120,7 @@ class ZmqRankServer:
         return True
 
     def close(self) -> None:
+        # A forked child must not close its parent's sockets.
         if self._closed or self._owner_pid != os.getpid():
             return
         self._closed = True

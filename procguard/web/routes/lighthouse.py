@@ -61,7 +61,7 @@ class SnapshotResult(NamedTuple):
     snapshot: Snapshot | None
     error: str
     job: JobView | None = None
-    """A launcher's job that the snapshot lacks."""
+    """A launcher's job that the snapshot lacks. The subclass ``job.JobRoutes`` sets it."""
 
 
 def events_stub_router() -> APIRouter:

@@ -52,7 +52,10 @@ class DiskWrites:
         self._last_step: int | None = None
 
     def begin(self, step: int, content: Content, *, is_live: bool) -> None:
-        """Start a periodic checkpoint. If it reads the live tensors (``is_live``), also wait for it."""
+        """Start a periodic checkpoint.
+
+        If it reads the live tensors (``is_live``), also wait for it, because the next step would change them.
+        """
 
         def work(write: Write, part: Part, read: ReadChunk) -> None:
             free_space(self._directory, part, is_only_write=True)

@@ -5,7 +5,8 @@ each peer, which would add seconds to every recovery if a DNS server is down. In
 ``HashStore``, and this module replicates the entries over ``RingProcessGroup``, ProcGuard's own TCP backend.
 
 While PyTorch connects, it waits for peers in C++ and cannot be interrupted if one fails. The ranks therefore
-first pass an interruptible barrier, ``await_ranks``.
+first pass an interruptible barrier, ``await_ranks``. The process group then lets PyTorch connect on another
+thread, while it runs ``sync_stores``. After a timeout, it names the ``missing_ranks`` in its error.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ POLL_S_MAX = 0.01
 def await_ranks(ring: RingProcessGroup, config: QuorumConfig, timeout: timedelta, flag: bool = False) -> bool:
     """Block until all ranks have arrived, and return whether any has set ``flag``.
 
+    The caller sets ``flag`` if this rank has given Gloo its own network route, which all must then use.
     Raises the same errors as ``RingProcessGroup.configure``.
     """
     ring.configure(config.handles, config.rank, config.quorum_id, timeout)  # only waits for adjacent ranks

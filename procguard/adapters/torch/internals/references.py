@@ -36,6 +36,7 @@ def consulted_names(code: CodeType) -> frozenset[str]:
     """Return the globals and closure variables whose values can affect what ``code`` does.
 
     Every use counts, except ``name.append(x)``, ``name.extend(x)``, ``name += x`` and ``name[0] += x``.
+    Those only add to a log or a counter, and pass its value to no other code.
     """
     steps = [
         instruction for instruction in dis.get_instructions(code) if instruction.opname != "EXTENDED_ARG"

@@ -21,8 +21,9 @@ How training ends decides what is written to disk:
 - A second Ctrl-C: nothing.
 - The exit of a script that has not closed: as for ``close`` or an error, without waiting for other ranks.
 
-``Snapshotter`` does the saving. The other members only observe: ``NanWatch`` the weights, ``ResumeCheck`` a
-repeated step, ``ScriptNumbers`` the variables that a restart has reset, and ``DeviceWaits`` stragglers.
+``Snapshotter`` does the saving. ``NanWatch`` keeps NaN weights out of the snapshots, and can restart the job
+from the last finite one. Three members observe and report: ``ResumeCheck`` a repeated step, ``ScriptNumbers``
+the variables that a restart has reset, and ``DeviceWaits`` stragglers.
 """
 
 from __future__ import annotations

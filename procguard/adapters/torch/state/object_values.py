@@ -1,4 +1,4 @@
-"""Extends the value encoder to everything that discovery can find. No value makes it fail.
+"""Extends the value encoder to everything that discovery can find.
 
 The base classes in ``values`` handle scalars, containers and RNGs. They call ``decode_item`` for each item of
 a container, and ``encode_instance`` or ``decode_instance`` for anything else. That becomes a tagged dict:
@@ -10,10 +10,12 @@ a container, and ``encode_instance`` or ``decode_instance`` for anything else. T
 | ``same`` | Another occurrence of such an object, by its number |
 | ``weight`` | A tensor that shares the memory of a weight, and does so again after a resume |
 | ``tensor`` | A tensor that is on a device, sharded or trained |
-| ``numbers`` | A long list of numbers, as an array |
+| ``numbers``, ``log`` | A long list of numbers or of flat dictionaries, as an array |
 | ``enum member``, ``function`` | An enum's member, or a function of the script in a dataset, by name |
 | ``removed`` | An attribute that training has deleted |
 | ``omitted`` | Anything else, such as an open file. The decoder lists it in ``lost`` |
+
+If encoding raises, as the script's own methods may, ``attributes`` records the value as ``omitted``.
 
 *Discovery* is the search of ``attributes`` for what training has changed. In decoding, ``live`` is the value
 that the restarted script has in the same place. It is reused where possible, because other objects may refer

@@ -1,7 +1,8 @@
 """Writes the final checkpoint when training ends or is interrupted.
 
-A ``step`` of None means that the live tensors may be from the middle of a step. After each step, the ranks
-*vote* in an all-reduce on whether to save it, and ``voter.serial`` is 0 until this process has done so.
+``Snapshotter`` calls ``write``. A ``step`` of None means that the live tensors may be from the middle of a
+step. After each step, the ranks *vote* in an all-reduce on whether to save it, and ``voter.serial`` is 0
+until this process has done so.
 """
 
 from __future__ import annotations
@@ -66,6 +67,7 @@ class FinalCheckpoint:
         """Return the step and the content to write, if there are any. Takes a snapshot if it can."""
         has_trained = self.voter.serial > 0
         newest = self.pool.newest
+        # Take no snapshot if the live state is unsafe, has no new step, or is already in one.
         if step is None or not has_trained or self.pool.newest_at(step) is not None:
             return None if newest is None else (newest.step, newest.read)
         captured = self.state.capture_final(step, self.voter.serial, waits_for_ranks=wait_for_ranks)

@@ -1,6 +1,7 @@
 """The arguments of each framework that are compared with those of the saved job.
 
-Free text is never recorded. It may be a secret, such as ``hub_token``, or differ in each run, such as a path.
+On a resume, ``settings`` reports what the user has edited, in the framework's own words (``Terms``). Free
+text is not recorded. It may be a secret, such as ``hub_token``, or differ in each run, such as a path.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ COMPARED_BY_EFFECT = (
 )
 """Only the optimizer, the scheduler and the RNG state show which value of these is in force."""
 OF_THE_PROCESS = ("local_rank", "rank", "disable_tqdm", "resume_from_checkpoint", "overwrite_output_dir")
+"""These can differ between ranks or launches without changing the training."""
 CHOICES = ("loss_type",)
 """Arguments whose text is one of a few names."""
 LIGHTNING_ARGUMENTS = (

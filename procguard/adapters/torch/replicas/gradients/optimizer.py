@@ -98,10 +98,12 @@ class Optimizer(torch.optim.Optimizer):
             self._is_initializing = True
             self.optim.step()
             return False
-        # A job with one process has gradient hooks on only two parameters, which a pass may have missed.
+        # A job with one process averages nothing, so ``ddp`` may hook only its first and last parameters.
+        # Check a backward pass that has reached neither.
         loop_of(self.manager).models.before_update()
         if not self.manager.is_in_step():
             raise UsageError(self._no_step_message())
+        # Unaveraged gradients would make the replicas diverge, unless the step has already failed.
         if (problem := self._misuse_message()) and self.manager.errored() is None:
             self.manager.report_error(UsageError(problem))
             raise UsageError(problem)
@@ -124,6 +126,7 @@ class Optimizer(torch.optim.Optimizer):
             self._apply()
             if self.scheduler is not None:
                 self.scheduler.step()
+        # If they were not, a replica that has just healed skips one turn to match its peers.
         loop.turns.resync_after_mismatch(self.manager)
         return commits
 

@@ -1,7 +1,8 @@
-"""Every guess about what a script's loop means.
+"""Guesses what a script's loop means, and warns of the assumptions that a restart will make.
 
-Scripts that use ``loader.epochs()`` or ``manager.steps()`` need none. The guesses keep scripts working that
-count for themselves. If a wrong guess would change training after a restart, the first run warns once.
+Scripts that use ``loader.epochs()`` or ``manager.steps()`` get their position from the job. The guesses keep
+scripts working that count for themselves. If a wrong guess would change training after a restart, the first
+run warns once.
 
 The main question is whether a restarted script continues at the job's epoch (``FROM_JOB``), or needs an empty
 *pass* over the loader for each completed epoch (``FROM_ZERO``). At the first pass, ``LoopDriver`` compares
@@ -13,7 +14,8 @@ The main question is whether a restarted script continues at the job's epoch (``
     done = 0; while done < 10:                 FROM_ZERO, with a warning
     for epoch in range(10):                    FROM_ZERO
 
-``loop_syntax`` recognizes these forms in the script's running loops.
+``loop_syntax`` recognizes these forms in the script's running loops. ``LoopDriver``, the loaders and the
+Manager call the ``on_*`` methods when they see the script do what each one names.
 """
 
 from __future__ import annotations

@@ -8,8 +8,9 @@ calls:
 2. ``before_heal``, if the replica loads a peer's state.
 3. ``before_commit``, and then ``on_step_ended``, which starts the ranks' vote on the next snapshot.
 
-Besides the regular checkpoints, one is written whenever the state is at risk: if this replica holds its only
-copy, if the lighthouse is unreachable, or if no quorum forms. ``finish`` writes the last one.
+Besides the regular checkpoints, one is written in three cases that put the state at risk: a failure has left
+this replica with the only copy, the lighthouse is unreachable, or no quorum forms after a peer's exit.
+``finish`` writes the last one.
 """
 
 from __future__ import annotations
@@ -203,7 +204,7 @@ class ManagerCheckpoints:
             self.snapshots.request_checkpoint()
 
     def discard_state(self) -> None:
-        """Keep this rank's state, which differs from the majority's, from being saved or resumed."""
+        """Keep a state that ``verify_final_weights`` has found to diverge from being saved or resumed."""
         self._savable = _Savable.WITHHELD
         self.snapshots.discard()
         self.snapshots.retract_checkpoint()

@@ -46,12 +46,15 @@ class Recording:
     batches: dict[str, Any] = field(default_factory=dict)
     """By the number of the loader and the position of the batch."""
     samples: list[int] = field(default_factory=list)
+    """The samples that a message about an outlier lists."""
     shared: list[tuple[torch.Tensor, int]] = field(default_factory=list)
     """The tensors that were not copied, with their versions."""
     is_on_host: bool = True
+    """Whether all tensors of the batches are on the CPU. Only then is the recording sent to a peer."""
 
     @property
     def is_modified(self) -> bool:
+        """Whether the script has overwritten a shared tensor, so that this step cannot be repeated."""
         return any(internals.version_of(tensor) != version for tensor, version in self.shared)
 
     def encoded(self, extra: Any) -> Encoded | None:

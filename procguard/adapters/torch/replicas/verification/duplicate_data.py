@@ -1,4 +1,8 @@
-"""Warns if all replicas train on identical batches, as when a script shards its data by ``RANK`` alone."""
+"""Warns if all replicas train on identical batches, as when a script shards its data by ``RANK`` alone.
+
+``prepare()`` adds this check if it does not divide the data itself. ``PreparedModel`` records the inputs and
+gradients, and ``PreparedStep`` calls ``compare``.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +56,7 @@ class DuplicateData:
         manager.allreduce(extremes, "max").wait()
         # A fingerprint of 0 means that nothing was recorded, which proves nothing.
         is_same = any(high and high == -low for high, low in extremes.T.tolist())
+        # A joining replica *rehearses* a step on its own, and so compares only with itself.
         if is_same and not self._has_warned and manager.errored() is None and not manager.is_rehearsing():
             self._has_warned = True
             _log.warning(

@@ -2,6 +2,7 @@
 
 A step commits only at its last ``optimizer.step()``, but a GAN's generator needs the updated discriminator
 before that. Earlier updates are therefore applied tentatively, and rolled back if the step fails.
+``PreparedStep`` calls ``record_step`` for each update, and ``back_up`` before a tentative one.
 """
 
 from __future__ import annotations

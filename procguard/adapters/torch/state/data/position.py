@@ -124,7 +124,7 @@ class DataPosition:
     def save(self, batches: int, loaders: Sequence[Any], *, untrained: int = 0) -> PositionRecord:
         """Return the position after ``batches`` batches of this epoch, which came from ``loaders``.
 
-        The replay really loads the last ``untrained`` of them.
+        The last ``untrained`` of them belong to a step that has not ended, so the replay really loads them.
         """
         origin = self._origins.current
         records, omitted = self._save_passes(batches - untrained, untrained, loaders)
@@ -224,13 +224,15 @@ class DataPosition:
     ) -> Iterator[Any]:
         """Return an iterator that continues at ``saved``. The caller restores the global RNG state.
 
-        With ``compares``, report to ``findings`` whether the data is the same as before.
+        With ``compares``, report to ``findings`` whether the data is the same as before. A caller turns that
+        off for an older pass, after which the script may have changed the dataset.
         """
         if self._others is not None:
             self._others.load(saved["others"])
         # A tracker compares the data only if its record describes a first batch.
         if not compares:
             saved = {**saved, "loaders": [{**loader, "first_batch": None} for loader in saved["loaders"]]}
+        # Undo the passes that the restarted framework has begun before the resume.
         for tracker in self._origins.earlier_trackers:
             tracker.rewind()
         replay = Replay(self._origins.current, self.layers, source)

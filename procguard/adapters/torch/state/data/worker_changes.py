@@ -1,4 +1,9 @@
-"""Finds the state besides numbers and generators that a map-style dataset builds up in a loader's worker."""
+"""Finds the state besides numbers and generators that a map-style dataset builds up in a loader's worker.
+
+``workers`` runs this in each ``DataLoader`` worker, and sends the results to the trainer with each batch.
+*Declared* state is what an object's ``state_dict()`` returns, and snapshots include it. A changed list is not
+saved, and makes the job warn that a resume may be inexact.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ class WorkerChanges:
 
     def __init__(self, attributes: Attributes) -> None:
         self._attributes = attributes
+        # The selector matches no attribute, which leaves the declared state.
         self._initial = attributes.capture(lambda *_: False, declared=True)
         self._lists = self._undeclared_lists()
         self._batches = 0

@@ -2,7 +2,8 @@
 
 A resume restores each attribute that training has changed. ``UnchangedEntries`` and ``GuardedHooks`` then put
 some of the restarted script's own values back. ``JobState`` calls their ``save`` for each snapshot, and their
-``load`` after it has restored the attributes.
+``load`` on a resume. ``load`` returns the names of what it could not restore, which here is nothing.
+``after_load`` runs once the attributes are restored.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Stores a long list of flat dictionaries, such as a Trainer's ``log_history``, as MessagePack."""
+"""Stores a long list of flat dictionaries, such as a Trainer's ``log_history``, as MessagePack.
+
+``object_values`` uses this shortcut, because it would otherwise convert each entry in Python for every
+snapshot.
+"""
 
 from __future__ import annotations
 
