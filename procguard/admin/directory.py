@@ -93,6 +93,7 @@ def _is_original(directory: Location, record: LeaseRecord, timeout_s: float, *, 
     A copy has the lease and the key too, but a command for it must not stop the original's job.
     """
     if isinstance(directory, BucketUrl):
+        # A bucket has no inodes, so without renewals, a copy cannot be recognized.
         if not is_renewed:
             return True
     else:

@@ -309,6 +309,7 @@ class ManagerProgress:
         """A fallback hang timeout for ``procguard-run``, in seconds. 0 means unset.
 
         Applies once the peers have continued training without this replica, which is evidence of a hang.
+        ``TrainingManager`` sets it.
         """
         reporter = _reporter(os.getpid())
         self._reporter = reporter

@@ -5,7 +5,8 @@ arguments. That is almost always a mistake, so they are reported. The exceptions
 expect: Java's ``Outer$Inner``, torchrun's ``${local_rank}``, and a glob after an option (``-name *.txt``).
 
 Backslash line continuations are supported. However, YAML may fold the newline into a space, so a backslash
-followed by a space is reported too.
+followed by a space is reported too. So are a leading ``NAME=value``, command substitution, and a second
+command on its own line. Expansions are allowed if the command itself runs a shell.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ not have ProcGuard installed. These modules therefore use only the standard libr
 - ``build_lock`` recovers the build of a C++ extension that a restart has interrupted.
 - ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
   that has already imported the script's packages. ``patches`` and ``trial`` find what that would change.
+
+The remaining modules are helpers of these.
 """
 
 from __future__ import annotations
@@ -40,6 +42,7 @@ def install() -> None:
 
         standby.serve()
     settings = take_settings()
+    # In a warm restart, the agent also forks the process that serves the ``TCPStore`` from the standby.
     if settings.get("is_store"):
         from . import store_program
 

@@ -10,11 +10,14 @@ is marked as unsafe if its import does any of the following:
 - Leaves behind a thread, an open file or a temporary file.
 - Changes other process state (see ``side_effects``).
 - Imports user code, a package outside the allowlist, or an unsafe module.
+- Raises, or finds another file than the worker did.
 
 Imports cannot be undone, so if any module is unsafe, the agent starts a new standby that skips it.
 
 A standby can also become stale, for example after a ``pip install`` during training. Before each fork, it
-checks ``versions`` for modified files, and ``changed_module`` for modules that were added or removed.
+checks ``versions`` for modified files, and ``changed_module`` for modules that were added or removed. It also
+checks that the worker's environment has the same values for the variables in ``readers``. Those checks are in
+``standby``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 An error's traceback goes to a file in the worker's log directory. Its message goes to ``PREFIX-PID.error``,
 from which the agent prints it once for all ranks. A ``UsageError`` also gets its exit code, which prevents
 restarts, if no ``Manager`` exists yet to set it.
+
+Other exceptions print as usual, and so does everything with ``LOGLEVEL=DEBUG``.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ def install(prefix: str, launchers_python: str | None = None) -> None:
                 )
                 return
         previous(kind, error, trace)
+        # The prefix ends with the local rank. Only one worker prints the hint, since all lack the module.
         is_first = prefix.endswith("/0") and is_worker
         if isinstance(error, ModuleNotFoundError) and sys.executable == launchers_python and is_first:
             print(OTHER_ENVIRONMENT.format(sys.executable), file=sys.stderr, flush=True)

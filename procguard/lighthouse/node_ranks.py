@@ -6,10 +6,12 @@ and launchers on A, B and C:
 1. A and B get ranks 0 and 1. Each assignment has an increasing ID, its *grant*. From then on, their requests
    *claim* that rank with that grant, from which a new lighthouse learns the ranks. C stays a spare.
 2. B goes silent. After 15 s, ``_assign_spare`` gives rank 1 to C, with a later grant.
-3. B returns and claims rank 1. ``_claim`` gives the rank back if C has not trained yet. Otherwise, the later
-   grant normally wins, and B becomes the spare.
+3. B returns and claims rank 1. ``_claim`` gives the rank back if C has not trained yet, or if B has a newer
+   state than the job. Otherwise, the later grant normally wins, and B becomes the spare.
 
 Without a spare, ``_regroup`` moves the surviving nodes of incomplete replicas together to complete one.
+
+One launcher hosts the lighthouse. To *take over* is to start a new one after losing contact with it.
 """
 
 from __future__ import annotations
@@ -231,6 +233,8 @@ class NodeRanks:
                 and not self._training.is_training(request.job_id, rank)
             )
             if is_free and rank not in launcher.barred:
+                # A silent node's replica may have the only copy of the state. The job then waits for it, and
+                # replacing it would make it stop its workers when it returns.
                 if not self._training.awaits_last_copy(request.job_id):
                     self._assign(launcher, rank, was_spare=True)
                 return

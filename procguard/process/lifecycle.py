@@ -1,11 +1,12 @@
 """The start/stop state machine of one worker process. Does no I/O.
 
-The caller feeds it events with the current monotonic time, and performs the effects that it returns. Start
-and stop commands are idempotent and run in order.
+``process.worker`` feeds it events with the current monotonic time, and performs the effects that it returns.
+Start and stop commands are idempotent and run in order.
 
 A worker has one *main process*. Descendants that outlive it are *orphans*. To stop a worker:
 
-1. Only the main process gets the stop signal, so that it can shut down its children cleanly.
+1. Only the main process gets the stop signal, so that it can shut down its children cleanly. (For a
+   foreground command that is not Python, ``process.worker`` signals the whole process group.)
 2. Once the main process has exited, the orphans get the stop signal too. They may not have been told to stop
    yet, because the main process may be just a shell wrapper.
 3. Whatever is still alive after ``stop_timeout_s`` gets SIGKILL.

@@ -68,8 +68,9 @@ def first_difference(reference: Run, run: Run, faults: int, aspects: Sequence[st
 def _first_difference_of(
     rank: int, expected: Sequence[Update], updates: Sequence[Update], aspects: Sequence[str]
 ) -> Difference | None:
-    resumed = first_resumed(updates)
+    resumed = first_resumed(updates)  # the update with which the restarted process continued the job
     for update in updates:
+        # The resume began with weights that the job never had, so no update of the reference matches it.
         if update.is_lost:
             return Difference(update.number, rank, [])
         if update.number > len(expected):

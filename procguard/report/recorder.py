@@ -83,7 +83,7 @@ class Summary(NamedTuple):
 class Recorder:
     """Keeps the record of one launch on one node.
 
-    Thread-safe. Only ``finish``, ``close`` and a later ``mark_delivered`` block.
+    Thread-safe. Only ``finish``, ``close``, ``amend_facts`` and a later ``mark_delivered`` block.
 
     Args:
         directory: returns the checkpoint directory, or an empty string while it is unknown.

@@ -2,6 +2,8 @@
 
 A node that leaves a job may hold the only copy of its shard. It creates its marker before the other nodes
 learn that it has left, so that they wait for the shard instead of resuming from an older checkpoint.
+
+``server.writer`` keeps the marker, and resuming workers call ``await_handovers``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Operating system utilities: processes, forks, threads, files, signals, logs, and text.
+"""Operating system utilities, such as those for processes, threads, files, signals, networks and logs.
 
 These modules do not depend on ProcGuard's servers, clients or process supervisors.
 """

@@ -6,6 +6,9 @@ an unreaped child. For other processes, use ``open_pidfd``, which verifies both 
 Functions such as ``find_stat`` return None or an empty result for a missing process. If the caller runs out
 of descriptors or memory, they raise ``OSError`` instead, so that the shortage is not mistaken for an exit.
 Field numbers follow ``man 5 proc_pid_stat``.
+
+Where the kernel has no pidfds, ``kernel_calls`` emulates them. ``polled_process`` then returns the process
+behind one, and otherwise None.
 """
 
 from __future__ import annotations

@@ -43,7 +43,10 @@ class Vitals(NamedTuple):
 
 
 class Diagnose(NamedTuple):
-    """Asks a rank to test its connections to peers. Resent with the same ``number`` until it replies."""
+    """Asks a rank to test its connections to peers, or for its stack. It replies with a ``Diagnosis``.
+
+    A connection test is resent with the same ``number`` until the rank replies or the test times out.
+    """
 
     number: UInt63
     addresses: Annotated[tuple[Text, ...], Meta(max_length=PROBE_TARGETS_MAX)]

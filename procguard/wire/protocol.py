@@ -37,6 +37,8 @@ from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 
 PROTOCOL_VERSION = 1
 
+# These come from any client, including launchers and operators. The lighthouse also passes a ``Drain`` on to
+# the member that must stop.
 FromMember = (
     Hello
     | Heartbeat

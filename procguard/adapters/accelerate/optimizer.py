@@ -1,4 +1,8 @@
-"""Variants of Accelerate's optimizer and scheduler wrappers that skip failed steps."""
+"""Variants of Accelerate's optimizer and scheduler wrappers that skip failed steps.
+
+ProcGuard's ``Accelerator`` gives these classes to the wrappers that Accelerate has prepared. It sets their
+``accelerator`` and ``repeat_per_replica``, and calls ``warn_if_unfinished`` at the end of training.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +57,8 @@ class CommittingScheduler(AcceleratedScheduler):
         return schedule_length(self.scheduler) if self.step_with_optimizer else None
 
     def step(self, *args: Any, **kwargs: Any) -> None:
+        # A restarted script *catches up* by looping over completed epochs, which the restored schedule
+        # includes.
         if self.accelerator.step_failed or self.accelerator.is_catching_up:
             return
         follows_update = self.step_with_optimizer and self.gradient_state.sync_gradients

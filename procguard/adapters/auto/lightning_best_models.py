@@ -2,6 +2,8 @@
 
 A restarted script calls each finished training again, but a later training may have replaced its files. So
 the best model is also kept in the training's checkpoint directory.
+
+The copy's *index* lists its files, and ``describes`` a directory that still has them unchanged.
 """
 
 from __future__ import annotations

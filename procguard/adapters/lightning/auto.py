@@ -5,6 +5,9 @@ samples per step, so that becomes the fixed global batch. A replica then has 4 b
 the other is down. Lightning cannot vary that number, so ``ProcGuardStrategy`` does the accumulation, inside
 what Lightning counts as one batch. The Trainer's options are converted to match:
 ``accumulate_grad_batches`` becomes 1, and ``val_check_interval=100`` becomes 25.
+
+If the user has set ``global_batch_size``, there is nothing to derive from DDP, and the Trainer gets a plain
+``ProcGuardStrategy``. That base class, in ``strategy``, calls ``_check_options`` and ``_elastic_loader``.
 """
 
 from __future__ import annotations
@@ -84,7 +87,7 @@ class DDPLikeStrategy(ProcGuardStrategy):
         super().__init__(**options)
         self._is_ddp = is_ddp
         self._adds_sampler = adds_sampler
-        self._has_global_batch = True
+        self._has_global_batch = True  # makes the base class do the accumulation
         self._script_options: dict[str, Any] = {}
         """The script's values of ``CONVERTED_OPTIONS``, while ``fit`` runs."""
         self._ddp_batches: DDPBatches | None = None

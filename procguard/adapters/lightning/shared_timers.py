@@ -2,6 +2,8 @@
 
 Lightning compares the clock with the time of the last such event. That time is replaced with infinity, which
 is never due, or with minus infinity after a step in which any replica has found the event due.
+
+In each step, ``ProcGuardStrategy`` calls ``hold``, ``vote`` and ``release``.
 """
 
 from __future__ import annotations

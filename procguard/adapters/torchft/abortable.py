@@ -5,8 +5,11 @@ The mechanism depends on the backend:
 - NCCL: the group is aborted.
 - torchft's "Baby" groups, which run the backend in a subprocess: the subprocess is killed.
 - Gloo: ``abort()`` does not wake blocked threads. Callers therefore wait on a separate future (a ``Task``)
-  for each collective or connection attempt, and an abort fails these futures. ``send`` and ``recv`` are not
-  abortable, and block until they time out.
+  for each collective or connection attempt, and an abort fails these futures. ``send``, ``recv`` and
+  collectives on GPU tensors are not abortable, and block until they time out.
+
+``rank_member`` calls ``abort`` on a failure notification. It also reads ``begun``, because a quorum is reused
+only after a step with an all-reduce.
 """
 
 from __future__ import annotations

@@ -4,8 +4,9 @@
 *retire* is to leave the job. The lighthouse compares the results across the whole job, so that a check that
 fails on most nodes retires none.
 
-The *ring* is a test in which each node runs an all-reduce with its two neighbors (see ``pairs``). The
-lighthouse remembers retired hardware, so it can also retire a node whose checks have just passed.
+The *ring* is a test in which each node runs an all-reduce with its two neighbors (see ``pairs``). It needs
+three nodes, because two cannot tell which of them is at fault. The lighthouse remembers retired hardware, so
+it can also retire a node whose checks have just passed.
 """
 
 from __future__ import annotations
@@ -154,6 +155,7 @@ class NodeChecks:
         if failed:
             why = "most nodes fail the same check" if answer else "no lighthouse compares it with others"
             _log.warning("This node stays in the job, because %s: %s", why, reason)
+            # Otherwise, each later restart would wait for a failed network port again.
             for finding in failed:
                 self._hardware.ignore_port(finding.device)
         return ""

@@ -2,6 +2,9 @@
 
 In this module, a *step* is a Slurm job step: one ``srun`` command. Each of its tasks runs one
 ``procguard-run`` agent, normally one per node.
+
+It also watches for the loss of slurmstepd or of the batch script's node, after which Slurm would leave the
+job running.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ PREEMPTION_SIGNAL = "USR1"
 COMMAND_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 120.0
 BATCH_COLUMNS = "BatchFlag:9,BatchHost:999,NodeList:99999"
+"""Each column has a generous width, because ``squeue`` truncates longer values."""
 FORWARDED_PREEMPTION = RawValue("--from-slurm", PREEMPTION_SIGNAL)
 FIRST_PORT = 15_000
 PORTS_PER_JOB = 20
@@ -77,9 +81,10 @@ def defaults(
         ),
         "forward_signals": FORWARDED_PREEMPTION,
     }
-    _, most = options["nnodes"] if "nnodes" in given else (tasks, tasks)
+    # Several nodes meet at task 0's host, unless they have an address or meet in the checkpoint directory.
+    _, max_nodes = options["nnodes"] if "nnodes" in given else (tasks, tasks)
     if (
-        most > 1
+        max_nodes > 1
         and not options["standalone"]
         and not given & {"rdzv_endpoint", "master_addr", "checkpoint_dir"}
     ):
@@ -101,8 +106,8 @@ def variables(
     ``now`` is Unix time.
     """
     found = {}
-    _, most = options["nnodes"]
-    is_alone = most == 1 or options["standalone"]
+    _, max_nodes = options["nnodes"]
+    is_alone = max_nodes == 1 or options["standalone"]
     if (
         is_alone
         and not options.get("replicas")
@@ -142,6 +147,8 @@ def watch_first_node(
 
     With ``--no-kill``, Slurm would leave such a job running indefinitely. To limit the load on Slurm, only
     the second and third nodes poll for this failure, each from a single task.
+
+    ``why_job_cannot_continue`` returns an empty string if the job can continue.
     """
 
     def watch() -> None:

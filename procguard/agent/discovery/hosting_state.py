@@ -3,6 +3,8 @@
 The launcher that hosts it, the *holder*, renews its lease by writing a numbered record to the checkpoint
 directory every second. The others read these records, and send requests to its lighthouse. If both records
 and answers stop, one of them takes over. All times are from this launcher's own monotonic clock.
+
+These classes mostly hold data. ``Hosting``, in ``hosting``, sets their fields and makes the decisions.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ class LeaseStorage:
         self.last_error = ""
         self.last_error_at = -inf
         self.outage_began_at = inf
+        """Lets the job's report state for how long the storage has delayed a lighthouse's start."""
         self._outage_gap_s = outage_gap_s
 
     @property
@@ -88,6 +91,7 @@ class OwnLighthouse:
 
     address: Address | None
     earliest_start_at: float
+    """After a late renewal, another launcher may hold the lease too, so a start waits until that lapses."""
     needs_start: bool = False
     started_after_epoch: int = 0
     valid_until: float | None = None
@@ -99,6 +103,7 @@ class OwnLighthouse:
         return self.valid_until is not None and now > self.valid_until
 
     def may_start(self, now: float, *, lease_left_s_min: float) -> bool:
+        """Return whether enough of the lease is left for a start. A job's only node needs no renewals."""
         return self.valid_until is None or self.earliest_start_at <= now < self.valid_until - lease_left_s_min
 
     def is_from_latest_start(self, answer: NodeListAnswer) -> bool:
@@ -116,6 +121,7 @@ class JoinWait:
     """Describes the other job or node that has this launcher's address, directory or node rank."""
     conflict_since: float = inf
     was_taken_for_other_job: bool = False
+    """Whether the lighthouse has rejected this launcher as another job's. A later join logs a warning."""
 
 
 class PendingLogs:

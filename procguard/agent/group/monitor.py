@@ -9,7 +9,8 @@ whole world makes no progress. This module turns both into the state machine's `
   torchelastic timer, or for a worker that is stuck in the kernel.
 - ``hangs`` measures the time without progress. ``IdleTimeExchange`` adds the progress of other nodes.
 - ``investigator`` turns the detector's alerts into a ``Stall``, and finds the culprit.
-- ``WorldWatch`` proves a deadlock before any timeout expires, and finds slow ranks.
+- ``WorldWatch`` proves a deadlock before any timeout expires, and finds slow ranks. It runs only in a job
+  without replicas.
 - ``reporter`` informs the console and the job's report.
 """
 
@@ -145,6 +146,7 @@ class WorkerMonitor:
         path = self._state.save_stacks(rank, hang.stacks)
         stacks = f", stacks: {path}" if path else ""
         text = f"local rank {rank} {hang.why} (on {self._state.hostname}{stacks})"
+        # Either a timer has no signal, or ``investigator`` only wants the stacks saved, and gives no ``why``.
         if hang.is_report_only:
             if hang.why:
                 _log.warning("%s", text)

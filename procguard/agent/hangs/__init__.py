@@ -8,6 +8,8 @@
   ``wording`` formats the diagnosis.
 - ``deadlocks`` recognizes the hangs of one world that need no timeout, and ``stragglers`` its slow ranks.
   ``world_watch`` feeds both, with evidence from ``sampling`` and ``links``.
+- ``limit`` chooses the hang timeout of workers that take snapshots, ``steps`` tracks their steps, and
+  ``origin`` finds the node on which a failure began.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ A *spare* is a node without a rank. A node that loses its rank to a spare become
 
 ``HostingThread`` finds or hosts the job's lighthouse, which assigns the node ranks and reports the *outcome*:
 how the job has ended. The outcome has a *departure* for each replica that has left, with its exit code.
+
+If the user runs an *external* lighthouse, the node rank is fixed, and there are no spares.
 """
 
 from __future__ import annotations
@@ -73,6 +75,8 @@ def run_replicas(plan: JobPlan, console: LaunchConsole) -> int:
             with closing(start_hosting(plan, console)) as hosting, suppress(_JoinAgain):
                 code = _run_with_rank(plan, console, hosting)
                 console.finish_report(code)
+                # The *presence* tells the lighthouse whether the script has failed, in which case no waiting
+                # spare takes this rank. The lighthouse lingers so that the other nodes can read the outcome.
                 hosting.close(presence_after(code), LINGER_S if plan.max_nodes > 1 else 0.0)
                 return code
 

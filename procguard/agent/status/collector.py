@@ -1,8 +1,10 @@
-"""Keeps the ``Facts`` of the job's record current. It only reads, on its own threads, and signals no worker.
+"""Keeps the ``Facts`` of the job's record current, by polling on its own threads.
 
 The *record* is the file from which ``procguard status`` and the job's report are made. Its facts include the
 nodes, the newest snapshot and the checkpoints. Each source has its own thread: this node, the storage and the
 lighthouse. Only the node that writes the record polls the last two.
+
+On a single node, it also watches for the stop request of ``procguard drain``.
 """
 
 from __future__ import annotations
@@ -54,7 +56,8 @@ CLOSE_TIMEOUT_S = 3.0
 class FactCollector:
     """Polls for facts and passes them to the recorder, until it is closed.
 
-    Close it after the snapshot servers, which may write a last checkpoint.
+    Close it after the snapshot servers, which may write a last checkpoint. Its owner, ``node.launcher`` or
+    ``group.loop``, supplies the attributes.
 
     Attributes:
         groups: this node's groups, by replica.
@@ -102,6 +105,7 @@ class FactCollector:
     def close(self) -> None:
         if self._listener is not None:
             self._listener.close()
+            # ``procguard drain`` waits for the token to be cleared, which shows that the save has ended.
             if self._listener.request:
                 self._recorder.set_facts(stop_token="")
         self._closing.set()
@@ -171,6 +175,7 @@ class FactCollector:
             CheckpointDirectory(path),
             self._launched_at,
             earlier_steps=earlier_steps,
+            # If so, the first checkpoint's number also counts those that were deleted before this poll.
             began_empty=self._began_empty or recorder.previous_step is None,
         )
         self._began_empty |= facts.checkpoint is None

@@ -89,7 +89,7 @@ class StoreHost:
                     self._process = _ForkedStore(process)
 
     def end_round(self) -> None:
-        """Close the store, but keep the subprocess for reuse.
+        """Close the store, so that the next round gets an empty one. Keep a subprocess that was not forked.
 
         Call this before any node restarts its workers.
         """

@@ -1,8 +1,10 @@
 """Makes ranks stop after the same step, because a rank that exits alone would block the others.
 
-1. A rank sends a stop request to the lighthouse (the quorum server) in its heartbeat.
+1. A rank sends a stop request to the lighthouse (the quorum server) in its heartbeats and quorum requests.
 2. The lighthouse attaches the request to a quorum, so all ranks see it in the same step.
 3. The affected replicas finish that step, save a final checkpoint and stop. All other replicas keep training.
+
+``stop_handler`` adds the requests, and calls ``on_step_end``.
 """
 
 from __future__ import annotations
@@ -75,6 +77,8 @@ class StopAgreement:
             self._quorum_request = self._find_request(quorum)
             self._quorum = quorum
         announced = self._quorum_request
+        # A single rank blocks no other rank of its replica. A stop of the whole job must still reach the
+        # peers, which needs the lighthouse.
         if announced == _NO_REQUEST and can_stop_alone and self.requested.scope is StopScope.GROUP:
             announced = self.requested
         if self.is_agreed or announced.scope is StopScope.NONE:

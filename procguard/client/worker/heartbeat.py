@@ -59,7 +59,8 @@ _hearts: list[Heart] = []
 def keep_alive(*, allow_first: bool) -> bool:
     """Send a heartbeat without running commands. Returns whether this process has a guard.
 
-    If the worker has a command handler, received commands wait for the next ``Heart.beat()``.
+    ``client.progress`` calls this, possibly from another thread or a signal handler. So if the worker has a
+    command handler, received commands wait for the next ``Heart.beat()``.
 
     Args:
         allow_first: whether this call may send the process's first heartbeat. After the first heartbeat, the

@@ -100,6 +100,7 @@ def write_access_problem(path: Path, *, creates_directories: bool) -> str:
 
     Pass ``creates_directories=True`` if missing parent directories will be created before the file is opened.
     """
+    # A path such as /dev/stdout names a stream that is already open, so its permissions do not matter.
     if own_descriptor(path) in (1, 2):
         return ""
     if explanation := _permission_problem(path):

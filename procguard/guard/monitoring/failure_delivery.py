@@ -1,7 +1,8 @@
 """Passes worker failures to the recovery callback, and writes a diagnostic report for each.
 
 Both run on background threads, so a slow recovery never blocks health monitoring. Failures that occur while
-the callback is running are passed together in the next call.
+the callback is running are passed together in the next call. If one worker fails twice in that time, only its
+later failure is delivered and reported. ``monitor`` sets the callback.
 
 Stack traces and stderr are captured before the callback runs, because it kills or restarts the workers.
 Writing the report is deferred briefly, so that it does not delay the restart.

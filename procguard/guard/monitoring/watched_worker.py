@@ -1,4 +1,8 @@
-"""What the health monitor records about each supervised worker: its process, restarts and resource usage."""
+"""What the health monitor records about each supervised worker: its process, restarts and resource usage.
+
+``MonitoredWorkers`` owns the records. It calls their methods, sets ``published_status``, and opens ``tree``
+and ``pidfd`` for each new process.
+"""
 
 from __future__ import annotations
 

@@ -3,8 +3,8 @@
 The *guard* is ProcGuard's process supervisor, and a *task* is a unit of work that it assigns to a worker. A
 recovery is a sequence of *steps*, such as stopping the workers. They are unrelated to training steps.
 
-The guard saves its progress in a ``Recovery`` record. After a crash, the next guard repeats the unfinished
-step, so every step must be safe to repeat.
+``chain`` runs the steps, and saves its progress in a ``Recovery`` record. After a crash, the next guard
+repeats the unfinished step, so every step must be safe to repeat.
 
 A task never runs on two workers: its old and new owners both exit before it is reassigned, and neither
 restarts until the reassignment is saved.

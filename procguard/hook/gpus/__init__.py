@@ -1,1 +1,4 @@
-"""Evidence about waits under NCCL, whose calls return before they have run."""
+"""Evidence about waits under NCCL, whose calls return before they have run.
+
+``blocking`` finds out whether NCCL blocks the main thread.
+"""

@@ -23,7 +23,7 @@ from procguard.wire.messages import Cause, CauseKind, Phase
 from procguard.wire.snapshot_messages import MemberState
 
 HANG_TIMEOUT_S_MIN = 15.0
-"""A member is never evicted before it has been idle for this long."""
+"""This module evicts no member before it has been idle for this long."""
 
 
 def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now: float) -> None:
@@ -59,6 +59,7 @@ def _excessive_wait_s(job: Job, member: Member, live: Sequence[Member], now: flo
 
 
 def _has_state_of(peer: Member, member: Member) -> bool:
+    """Return whether no step is lost with ``member``. In one quorum, a peer may report a commit late."""
     is_in_same_quorum = peer.answer is member.answer
     return peer.step >= (oldest_up_to_date_step(member.step) if is_in_same_quorum else member.step)
 

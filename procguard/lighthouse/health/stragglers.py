@@ -41,7 +41,11 @@ def find_stragglers(
 def worth_evicting(
     compute_s: Mapping[str, float], stragglers: Collection[str], step_s: float, max_evictions: int
 ) -> list[str]:
-    """Return the stragglers whose eviction maximizes throughput, if the speedup reaches ``SPEEDUP_MIN``."""
+    """Return the stragglers whose eviction maximizes throughput, if the speedup reaches ``SPEEDUP_MIN``.
+
+    An eviction shortens each step, but also removes one batch from it. ``outliers`` calls this, and sets
+    ``max_evictions`` so that the job keeps ``min_replicas``.
+    """
     slowest_first = sorted(compute_s, key=compute_s.__getitem__, reverse=True)
     longest_s = compute_s[slowest_first[0]]
     overhead_s = max(0.0, step_s - longest_s)

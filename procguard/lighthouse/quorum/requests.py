@@ -16,6 +16,9 @@ is marked as changed. With replicas (*members*) A and B:
 A *restored* quorum was formed by an earlier lighthouse and reported by its members. An *observer* is a
 starting replica that only fetches the state. A request with ``shrink_only`` keeps new replicas out. A
 quorum's ``directive`` has additional instructions for its members.
+
+``Core`` also calls the other public methods, mostly from its timers. When the *join timeout* ends the wait
+for slow members, it sets ``job.join_timeout_expired`` for the next ``decide``.
 """
 
 from __future__ import annotations
@@ -242,6 +245,7 @@ class QuorumRequests:
         conditions = Conditions(
             min_replicas=job.min_replicas,
             settling=self._timers.is_running(Timer.SETTLE),  # members are still reconnecting after a restart
+            # The rules wait for the members of a restored quorum to reconnect, unless none of them can.
             is_quorum_restored=job.is_quorum_restored and not _previous_quorum_is_gone(job),
             join_timeout_expired=job.join_timeout_expired,
             is_quorum_in_use=standing is not None and standing.may_be_training(now),

@@ -7,7 +7,7 @@ workers on a fixed set of nodes. Agents join the lighthouse (the quorum server) 
 - ``formation``: the rules for forming a round. Start here.
 - ``run``: the state of a run, with a ``node_state`` for each node.
 - ``offers``: validates a node's request to join.
-- ``silent_nodes``: how long to wait for a silent node.
+- ``silent_nodes``: how long to wait for a *silent* node, whose heartbeats have stopped.
 - ``replacement``: when a spare may replace a silent node early.
 - ``store``: the key-value store of a round.
 - ``notes``: shared values that outlive a round.

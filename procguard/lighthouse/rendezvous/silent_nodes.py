@@ -62,9 +62,9 @@ class SilentNodes:
     def should_postpone_eviction(self, slot: Slot, now: float) -> bool:
         """Return whether to postpone the eviction of a silent node.
 
-        Eviction is postponed in any of these cases:
+        Eviction is postponed, within the limit of ``EVICTION_DELAY_S_MAX``, in any of these cases:
 
-        - All other nodes are silent too, which suggests that the lighthouse itself is cut off.
+        - No other node has stayed reachable either, which suggests that the lighthouse itself was cut off.
         - The run's workers hold the only up-to-date copy of the training state.
         - The run's workers have finished training but have not exited yet.
         """

@@ -1,4 +1,7 @@
-"""Checksums of tensors. The script may configure PyTorch before importing it, so this imports it late."""
+"""Checksums of tensors. The script may configure PyTorch before importing it, so this imports it late.
+
+A rehearsal records them for the weights and batches of each update, to compare runs with and without faults.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Describes the script's variables as short texts, which are equal in two runs with equal state."""
+"""Describes the script's variables as short texts, which are equal in two runs with equal state.
+
+``tracer`` records them at each update of a rehearsal. If a resume differs, ``rehearsal.suspects`` uses them
+to name the variables that were not restored. Large values are only sampled or counted, to keep that cheap.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,7 @@ def describe_variables() -> dict[str, str]:
     for variable in script_variables(DEPTH_MAX, VARIABLES_MAX):
         if issubclass(type(variable.value), _HOLDS_TENSORS):
             checksums += 1
+            # The limit applies to tensors inside other objects, and not to the script's own variables.
             if variable.depth and checksums > CHECKSUMS_MAX:
                 continue
         with suppress(Exception):  # an unusual object only stays unnamed

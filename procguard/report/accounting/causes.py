@@ -11,6 +11,9 @@ code 143". Two reports correct that, and each can arrive before or after the inc
 A *departure* is a graceful exit, which does not count as a failure. An ``UNSEEN`` failure is the inferred
 loss of a node. A job without replicas is one replica, whose name is empty. An event's ``delay_s`` is how long
 the launcher held it before sending it, and an incident's ``back_s`` is the time until its recovery.
+
+``accounting.events`` calls the ``apply_`` functions. ``record.members`` holds the replicas that are training.
+Failures are also counted per host, so a change of hosts retracts one count and adds another.
 """
 
 from __future__ import annotations
@@ -140,6 +143,7 @@ def _reclassify_as_hang(record: LaunchRecord, departure: Incident, hung_at: floa
 
 def attribute_to_origin(record: LaunchRecord, incident: Incident, origin: Origin) -> None:
     """Replace the exit of a terminated rank with the event that made its launcher terminate it."""
+    # If the lighthouse saw the real failure first, or an origin has been applied, the incident is correct.
     if not awaits_origin(incident):
         return
     retract_failure(record, incident.hosts)

@@ -24,7 +24,7 @@ class Started(NamedTuple):
     tag: str = ""
     """The same on all nodes. It tells the attempt from those of other launches."""
     has_former_spare: bool = False
-    """Whether any node has been a spare, so that even attempt 0 is not the launch's first."""
+    """Whether any node has waited as a spare. The launch then began earlier, even if ``attempt`` is 0."""
 
 
 class Stepped(NamedTuple):
@@ -42,10 +42,13 @@ class Interrupted(NamedTuple):
     Attributes:
         text: A clause, such as "rank 1 (node-3) was killed by SIGKILL".
         hosts: The hosts at fault, if known.
-        is_failure: False if a node joined or left.
+        is_failure: False if a node joined or left, or for a cold retry in which no host is at fault.
         awaits_diagnosis: Whether ``Diagnosed`` may follow with a better text.
         is_hang: If set, ``details`` has the stacks, and ``undetected_s`` how long the workers had hung.
         was_terminated: Whether a worker died of SIGTERM. That is no failure if the launcher gets it too.
+        is_node_lost: Whether a whole node was lost, rather than a worker.
+        is_cold_retry: Whether workers that were forked from the standby have failed, and are started again as
+            new processes, because the fork may be the cause.
     """
 
     text: str
@@ -108,6 +111,7 @@ class Topic(Enum):
     RESULT = auto()
     """A part of the last line."""
     AGENT_RESTART = auto()
+    """A group's agent has exited and is restarted. It is shown as an interruption of that group."""
     ABANDONED = auto()
     """A group has exited early and is not restarted."""
 
@@ -120,4 +124,5 @@ class Log:
     topic: Topic = Topic.EVENT
     group: str = ""
     exit_text: str = ""
+    """How the group's agent has exited, for ``AGENT_RESTART`` and ``ABANDONED``."""
     step: int | None = None

@@ -44,6 +44,8 @@ class DashboardStarter:
         if dashboard is None or dashboard.is_serving or (settings.is_port_inherited and not has_joined_job):
             return
         if settings.is_port_inherited and lighthouse.is_separate:
+            # The *receipt* is the lighthouse's answer, which has its HTTP port. One of an earlier release
+            # (``is_old``) sends none, and is assumed to serve the port.
             receipt = lighthouse.receipt
             if lighthouse.is_old or (receipt and receipt.http_port == settings.http_port):
                 self.dashboard = None  # the port is the lighthouse's, also while that restarts

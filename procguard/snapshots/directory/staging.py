@@ -5,6 +5,8 @@ written last, so its presence shows that the part is complete. ``publishing`` th
 
 A *spare* chunk is a copy of one that another node writes. A chunk's ``start`` is first its offset in the
 snapshot's memory, and in the written index its offset in the data file.
+
+``_layout``, from ``snapshots.layouts``, hides where a file system or a bucket keeps staged files.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ class StagingDirectory(DirectoryReader):
             return
         self._layout.begin(part.step, part.snapshot)
 
+        # Other writers wait for this part only while they see that its write is active.
         def with_progress(chunk: Chunk) -> Iterator[bytes | memoryview]:
             for piece in read(chunk):
                 self._layout.show_progress(part.step, part.snapshot)

@@ -63,7 +63,15 @@ class MirrorService:
         """Notified when a node is lost or the service closes, so that watchers wait for no heartbeat."""
 
     def serve_trainer(self, connection: socket.socket) -> None:
-        """Answer a request of ``MirrorLink``."""
+        """Answer a request of ``MirrorLink``. A *slot* is the shared memory of one rank's snapshot.
+
+        - ``held``: pass on the slots of the mirrors here, from which a resume restores a lost node's state.
+        - ``listen``: open a port, and return it with the token that other nodes must send.
+        - ``pair``: begin a session, accept the mirrors of ``ranks``, and watch a node. Earlier mirrors are
+          freed, except those of ``ranks`` if ``keep`` names a snapshot.
+        - ``drop``: free the mirrors and accept no more, as when memory is short.
+        - ``copy``: send one rank's snapshots to ``target``, until the trainer disconnects.
+        """
         match channel.receive(connection)[0]:
             case {"op": "held"}:
                 for slot in self.store.slots:
@@ -175,6 +183,7 @@ class MirrorService:
         try:
             while True:
                 request, (descriptor,) = channel.receive(trainer)
+                # The mirrors on this node must leave room for the memory that its trainers need again.
                 self.store.reserved_bytes = request["reserved_bytes"]
                 began = time.monotonic()
                 try:

@@ -51,7 +51,8 @@ class HealthPort:
 def report_healthy(environment: Mapping[str, str]) -> AbstractContextManager[object]:
     """Answer health checks with 200 during the ``with`` block, if a health check port is configured.
 
-    This keeps a scheduler from killing a node that is waiting for the other nodes.
+    This keeps a scheduler from killing a node that is waiting for the other nodes. With ``--replicas``, the
+    block covers the whole launch, so the answer is never 503.
     """
     port = environment.get(PORT_ENV_VAR)
     return closing(HealthPort(port, lambda: 0.0)) if port else nullcontext()

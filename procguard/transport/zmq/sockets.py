@@ -2,6 +2,8 @@
 
 libzmq's defaults can drop messages silently, use unbounded memory or hang at exit, so every relevant option
 is set explicitly. A *subscriber* is a client that receives the lighthouse's failure notifications.
+
+``rank_server`` uses the same options between the ranks of a replica.
 """
 
 from __future__ import annotations
@@ -151,7 +153,8 @@ def bind_socket(server: Socket, bind: str, port: int, advice: BindErrorHints = L
 def bind_shared_port(servers: Sequence[Socket], reference: Socket, bind: str, port: int) -> int:
     """Bind all ``servers`` to one port with ``SO_REUSEPORT``, and return the port.
 
-    The kernel load-balances connections across the sockets. Port 0 picks a free port.
+    ``notice_sockets`` needs several, because libzmq is slow with thousands of subscribers on one. The kernel
+    load-balances connections across the sockets. Port 0 picks a free port.
 
     Args:
         reference: A socket that is already bound. The servers listen on the same IP address.

@@ -4,7 +4,9 @@
 so the proof comes from the kernel in host memory, and from a hash of all bytes on a GPU. A parameter without
 that proof is treated like any other tensor.
 
-A tracked parameter has a random *content ID*, which it keeps for as long as the proof holds.
+A tracked parameter has a random *content ID*, which it keeps for as long as the proof holds. A snapshot skips
+the parameter if its buffer already holds that ID. In host memory, ``PageWrites`` write-protects the
+parameter's pages, and the kernel reports which of them were written since.
 """
 
 from __future__ import annotations

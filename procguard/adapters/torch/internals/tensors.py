@@ -24,7 +24,10 @@ base_of: Callable[[torch.Tensor], Any] = attrgetter("_base")
 
 
 def stream_ids(device: torch.device) -> Iterator[int]:
-    """Return an iterator whose next item identifies the current stream. It runs no Python code."""
+    """Return an iterator whose next item identifies the current stream.
+
+    It runs no Python code, because ``gradients.arrivals`` reads it for each gradient of a backward pass.
+    """
     if device.type != "cuda":
         return repeat(-1)
     return map(torch._C._cuda_getCurrentRawStream, repeat(device.index))
@@ -36,4 +39,5 @@ def custom_device_type() -> str:
 
 
 def shard_and_spec(dtensor: Any) -> tuple[torch.Tensor, Any]:
+    """Return a DTensor's local shard, and the description of its mesh and placements."""
     return dtensor._local_tensor, dtensor._spec

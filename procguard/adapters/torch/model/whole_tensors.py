@@ -1,4 +1,7 @@
-"""Converts between DTensors and the full tensors of a checkpoint file. Each conversion is a collective."""
+"""Converts between DTensors and the full tensors of a checkpoint file. Each conversion is a collective.
+
+The Lightning and Accelerate adapters use this for their frameworks' own checkpoints of a sharded model.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """Follows the fit loop of a Lightning ``Trainer``, from either of its two packages.
 
-``auto_prepare`` calls ``follow`` for each ``fit``. ``_Loop`` then wraps methods of that Trainer's loops, and
-each wrapper gets the ``original`` method as its first argument. A step ends, and may be saved, just before
-the next step's first batch is fetched.
+``auto_prepare`` calls ``initialize`` for each new Trainer. For each ``fit``, it calls ``use_all_ranks``, and
+then ``follow`` if ``is_training``. ``_Loop`` then wraps methods of that Trainer's loops, and each wrapper
+gets the ``original`` method as its first argument. A step ends, and may be saved, just before the next step's
+first batch is fetched.
 
 A resume has three stages: ``_begin_training`` loads the state, ``_begin_epoch`` recreates the loaders and
 repeats the epoch's hooks, and ``_begin_batches`` returns the loaders to the saved batch.
@@ -466,12 +467,15 @@ class _Loop:
         original()
 
     def _begin_batch(self, original: Method, batch: Any, *args: Any, **kwargs: Any) -> None:
+        """Pass a training batch to the resume check, which compares it after a restart."""
         if self._trainer.training:
             self._session.batch_fetched(batch)
         original(batch, *args, **kwargs)
 
     def _begin_update(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        """Start the ranks' vote on a snapshot or a stop now, so that it overlaps with the update."""
         original(*args, **kwargs)
+        # With manual optimization, a batch can have several updates, so its final step is not known yet.
         if self._trainer.lightning_module.automatic_optimization:
             self._session.update_began(self._trainer.global_step + 1)
 

@@ -1,8 +1,9 @@
 """Records the fingerprint of a step, without waiting for a GPU or entering a compiled graph.
 
 A *fingerprint* holds checksums of the step's first batches, and for its first optimizer updates the learning
-rates and a few elements of the weights and gradients. ``ResumeCheck`` compares the fingerprints of a step
-before and after a restart.
+rates, a checksum of the RNG state, and a few elements of the weights and gradients. It ends with the next
+step's rates. ``ResumeCheck`` calls the recorder in the step after a snapshot, and compares the fingerprints
+of a step before and after a restart.
 """
 
 from __future__ import annotations
@@ -174,7 +175,10 @@ class StepRecorder:
 
 
 def may_have_low_precision(optimizer: Any) -> bool:
-    """Return whether the gradients may have come from bfloat16. On a GPU, assume that they have."""
+    """Return whether the gradients may have come from bfloat16. On a GPU, assume that they have.
+
+    ``ResumeCheck`` then allows larger rounding differences between the two attempts.
+    """
     with suppress(Exception):  # an unusual optimizer must not end training
         for group in optimizer.param_groups:
             for parameter in group["params"]:

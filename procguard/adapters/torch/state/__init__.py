@@ -16,4 +16,8 @@
 ``attribute_loading`` has the steps with which ``attributes`` restores an object.
 ``values`` is the value encoder, and ``object_values`` extends it for ``attributes``. ``migration`` reads the
 records of release 13b36b59. Nothing here depends on code that exists only for replicas.
+
+The remaining modules are helpers: ``weight_loading`` and ``subclasses`` for quantized weights, ``transforms``
+for those of datasets, ``digests`` and ``shortcuts`` to detect changes, ``side_effects`` to undo a hook,
+``findings`` for the resume check, and ``description`` for exports.
 """

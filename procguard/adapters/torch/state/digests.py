@@ -1,4 +1,7 @@
-"""Hashes every byte of a tensor, on the device that holds it. A sample could miss a change."""
+"""Hashes every byte of a tensor, on the device that holds it. A sample could miss a change.
+
+Snapshots use the digests to find changed tensors and those that several ranks share, and to verify copies.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +32,9 @@ _OF_WORDS, _OF_HALVES = np.frombuffer(WEIGHTS, "<i8").reshape(2, -1)
 def digests(tensors: Sequence[torch.Tensor]) -> list[bytes]:
     """Return a digest of the dtype, shape and local data of each dense tensor, whatever its device.
 
-    The data is reduced to the weighted row sums of ``procguard.arrays.sums``, which no pattern can cancel.
-    A *row* is ``ROW_BYTES`` consecutive bytes, whatever the shape.
+    The data is reduced to the weighted row sums of ``procguard.arrays.sums``, which are much faster than a
+    hash, and miss a change with a chance of 1 in 2**33. A *row* is ``ROW_BYTES`` consecutive bytes, whatever
+    the shape.
     """
     data = [local(tensor).detach() for tensor in tensors]
     on_device = [tensor for tensor in data if not tensor.is_cpu]

@@ -3,6 +3,9 @@
 An object's *members* are its attributes and slots, and for a module also its submodules and some tensors. A
 *value*, such as a list or a tensor, is saved as a whole, while other objects are searched member by member.
 The *script* is all code that is not in an installed *library*.
+
+``graph`` uses these rules to find the objects, ``attributes`` to save their changed members, and
+``attribute_loading`` to restore them.
 """
 
 from __future__ import annotations
@@ -152,7 +155,11 @@ def remove(owner: Any, key: str) -> None:
 
 
 def refilled(live: Any, value: Any) -> Any:
-    """Give ``live`` the items of ``value`` if it is mutable. A read-only subclass has a mutable base."""
+    """Give ``live`` the items of ``value`` if it is mutable. A read-only subclass has a mutable base.
+
+    Refilling keeps the script's other references to the container valid. Returns ``value`` if that is
+    impossible.
+    """
     base: Any = next((kind for kind in (*CONTAINER_BASES, bytearray) if isinstance(live, kind)), tuple)
     if base in (tuple, frozenset) or (base is deque and live.maxlen != getattr(value, "maxlen", live.maxlen)):
         return value

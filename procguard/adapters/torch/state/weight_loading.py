@@ -26,6 +26,7 @@ def load_weights(model: nn.Module, live: dict[str, Any], saved: dict[str, Any]) 
 
     ``live`` is the model's ``state_dict(keep_vars=True)``, and ``saved`` has the same keys.
     """
+    # The model overrides ``load_state_dict`` without ``strict``, so a partial load is impossible.
     if not _accepts_strict(model):
         model.load_state_dict(saved)
         return
@@ -37,6 +38,7 @@ def load_weights(model: nn.Module, live: dict[str, Any], saved: dict[str, Any]) 
             _overwrite(value, saved.pop(key))
     # The keys are the model's own, so a strict load could only find fault with the model.
     result = model.load_state_dict(saved, strict=False)
+    # A layer can save entries that it does not load, such as the scales of a 4-bit weight.
     rejected = [key for key in getattr(result, "unexpected_keys", ()) if key in saved]
     if not (differing := _differing(rejected, live, saved)):
         return

@@ -58,6 +58,7 @@ class DirectoryClaim:
         try:
             resources.callback(claim(self._directory.path, self._job, self._replica, session).close)
         except OSError as error:
+            # A full disk is only reported, because the job can still train and take snapshots in memory.
             if error.errno not in NO_SPACE:
                 raise
             self._status.report(f"cannot claim the directory: {error}")

@@ -2,7 +2,8 @@
 
 Frozen parameters that the buffer already holds are skipped. Large GPU tensors that change only in an
 optimizer step are copied by a thread, and all others immediately. The thread then checks its copies against
-digests from the start of the snapshot, and *seals* the buffer, which marks it as complete.
+digests from the start of the snapshot, and *seals* the buffer, which marks it as complete. If a tensor has
+changed meanwhile, that snapshot is discarded, and later ones copy the tensor immediately.
 
 Each snapshot is timed, because the schedule takes snapshots only as often as its overhead allows. ``begin``,
 the thread and ``wait`` add their times in that order, never concurrently.

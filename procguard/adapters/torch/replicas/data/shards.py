@@ -1,6 +1,8 @@
 """Splits an ``IterableDataset`` into shards, and reads them so that any rank can resume them.
 
-A shard is read in *blocks* of consecutive samples. The dataset's ``state_dict()`` is saved after each block.
+A shard is read in *blocks* of consecutive samples. The dataset's ``state_dict()`` is saved after each block,
+so another rank can continue there without reading the shard from its start. ``stream_source`` creates the
+``Shards``, and ``shard_readers`` reads them.
 """
 
 from __future__ import annotations

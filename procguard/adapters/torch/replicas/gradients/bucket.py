@@ -106,7 +106,8 @@ class Bucket:
         """Copy some parameters' gradients, times ``scale``, into the bucket, and make ``grad`` a view of it.
 
         A missing gradient counts as zeros. A frozen parameter keeps ``grad=None`` so that optimizers skip it,
-        unless ``include_frozen`` is set. ``scale`` is 0 if this replica's gradients must not count.
+        unless ``include_frozen`` is set because a heal may still unfreeze it. ``scale`` is 0 if this
+        replica's gradients must not count.
         """
         if self.flat is None:
             self._allocate()

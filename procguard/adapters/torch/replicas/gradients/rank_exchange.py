@@ -37,7 +37,11 @@ class _BucketInFlight:
 
 
 class RankExchange:
-    """Pipelines the buckets of one backward pass. On a GPU, it waits in a side stream, so nothing blocks."""
+    """Pipelines the buckets of one backward pass. With NCCL, only a side stream waits for the ranks.
+
+    ``Reduction`` calls ``start`` for each full bucket, and ``finish`` after the last. The context ``waiting``
+    tells the Manager that this rank waits for others, so that the time does not count as its compute time.
+    """
 
     def __init__(self, group: Any, device: torch.device, waiting: Waiting) -> None:
         self._group = group

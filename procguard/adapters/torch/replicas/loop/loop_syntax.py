@@ -35,7 +35,7 @@ def epoch_loops() -> tuple[Sequence[ast.For | ast.While], Mapping[str, Any]]:
         for epoch in range(10):      # returned, even if it is in a calling function
             for batch in loader:     # left out: its own header is running, to fetch a batch
 
-    A loop whose running statement calls ``next()`` is left out too.
+    A loop whose running statement calls ``next()`` is left out too, unless the job's position bounds it.
     """
     for statements, names in internals.script_statements():
         loops = [statement for statement in statements if isinstance(statement, (ast.For, ast.While))]
@@ -77,6 +77,7 @@ def is_bounded_by_job(loop: ast.stmt | None, names: Mapping[str, Any]) -> bool:
 
 
 def follows_job() -> bool:
+    """Return whether the job's position bounds the epoch loop, so that a restart needs no warning."""
     loop, names = innermost_epoch_loop()
     return is_bounded_by_job(loop, names)
 
@@ -89,6 +90,8 @@ def exits_at_position(loop: ast.For | ast.While, names: Mapping[str, Any]) -> bo
         while True:    # or: for epoch in itertools.count(), or: while not done
             if manager.current_step() >= 1000:    # or: done = loader.epoch >= 10
                 break
+
+    Such a loop ends at the same point after a restart, whatever it has counted itself.
     """
     header = loop.test if isinstance(loop, ast.While) else loop.iter
     if isinstance(header, (ast.Compare, ast.BoolOp)) or (
@@ -107,7 +110,8 @@ def exits_at_position(loop: ast.For | ast.While, names: Mapping[str, Any]) -> bo
 def has_own_position(loop: ast.stmt | None) -> bool:
     """Return whether ``loop`` can end early, or increments a variable that it never resets.
 
-    An example is ``steps += 1``. A ``break`` directly in an ``except`` block does not count.
+    An example is ``steps += 1``. A ``break`` directly in an ``except`` block does not count. ``guesses``
+    warns of such a loop, because a restart resets its own count.
     """
     nodes = [] if loop is None else list(ast.walk(loop))
     reset = {ast.unparse(target) for node in nodes if isinstance(node, ast.Assign) for target in node.targets}
@@ -123,7 +127,8 @@ def has_own_position(loop: ast.stmt | None) -> bool:
 def only_logs(getter: str) -> bool:
     """Return whether the running statement just passes the value of ``getter`` to ``print`` or a logger.
 
-    That holds for ``print(loader.epoch)``, but not for ``print(first := loader.epoch)``.
+    That holds for ``print(loader.epoch)``, but not for ``print(first := loader.epoch)``. Unlike other reads,
+    such a read is no evidence that the script starts its loop at the job's position.
     """
     statements, names = next(internals.script_statements(), ([], dict[str, Any]()))
     match statements:

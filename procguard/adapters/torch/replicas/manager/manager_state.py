@@ -4,7 +4,8 @@ A checkpoint stores these *parts* by name under ``state``, and the counters unde
 
 To save, ``Snapshotter`` calls ``read``, which reads the *live* state. A resume calls ``read_saved`` and
 ``load``, then ``load_registered`` for each part that the script registers later, ``training_begins`` and
-``first_step_ended``. ``reader.skeleton`` is the saved state without its tensors' data.
+``first_step_ended``. ``reader.skeleton`` is the saved state without its tensors' data. After training,
+``TrainingManager`` calls ``loop_ended`` and ``report_replaced_weights``.
 
 The running job counts its data position in *shares*, the samples of one replica in one step, which the
 Manager calls ``batches``. A checkpoint counts samples, because the size of a share may change: 100 shares of

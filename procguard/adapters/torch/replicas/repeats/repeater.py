@@ -7,9 +7,16 @@ and gradient norms (its *result*) in ``Repeater.step``. In the next attempt, the
 1. ``begin``. Each rank *offers* to repeat the step. If all do, A swaps recordings with one peer, B. Any other
    replica replays its own. The script then runs its forward and backward passes as usual.
 2. ``compare``. The ranks exchange how far their norms are from the earlier ones for the same samples, and all
-   derive the same decision from ``rules``. If B gets the outlier too, the data is the cause, and the step
-   commits. If B gets a usual norm, A is *blamed*: it reports a wrong result, for which it can be quarantined.
-   If the evidence is unclear, there is another repeat, without a swap.
+   derive the same decision from ``rules``.
+
+A replica whose gradients were wrong is *blamed*: it reports a wrong result, for which it can be quarantined.
+The decision's action depends on whether the *latest* gradients can be trusted, so a blame can still commit:
+
+- ``COMMIT``: B gets the outlier too, so the data is the cause. Or B gets a usual norm and A reproduces B's,
+  so A is blamed for the first attempt, and the correct gradients of this repeat are applied.
+- ``DISCARD``: the latest gradients are suspect too, as when A also has an outlier on B's samples. The ranks
+  *rewind* their RNG state and buffers, and the step starts over with a new first attempt.
+- ``REPEAT``: the evidence is unclear, so each replica computes its own samples once more.
 
 An *audit* is a routine repeat, once in ``audit_every`` steps. It needs no outlier, and its tolerance is
 smaller.
@@ -48,7 +55,9 @@ class Limits(NamedTuple):
 
     swap_bytes: int
     discards: int
+    """From here on, an outlier no longer counts against a step, so that a noisy script can still advance."""
     blames: int
+    """A replica that is blamed this often has not been quarantined, so it exits to let its peers commit."""
 
 
 class Identity(NamedTuple):
@@ -118,7 +127,7 @@ class Repeater:
         self._manager = manager
         self._report = report
         self._recorder = recorder
-        self._rank, self._ranks = ranks
+        self._rank, self._ranks = ranks  # this rank in its replica, and the number of ranks there
         self._audit_every = audit_every
         self._limits = limits
         self._loop = loop_of(manager)
@@ -126,13 +135,17 @@ class Repeater:
         # What earlier steps have shown
         self.budget = RepeatBudget()
         self.was_blamed = False
+        """If set, the checker fails this replica's trial steps that have an outlier."""
         self.is_reproducible = True
+        """Once False, the checker repeats an outlier only if it is extreme."""
         self._failed_audit_expires_at = -1
 
         # The current step
         self.number = -1
+        """The step's number."""
         self.step: RecordedStep | None = None
         self.discards = 0
+        """The attempts that this step has lost: the one before each repeat, and each ``DISCARD``."""
         self._blames = 0
         self.wasted = 0
         """The repeats that ``budget`` pays for. Audits, and repeats that find a fault, are free."""
@@ -156,7 +169,8 @@ class Repeater:
     def begin(self) -> bool:
         """Exchange the offers, swap two recordings if possible, and start the replay.
 
-        Returns False, on all ranks, if a replica has joined, left or healed since the first attempt.
+        Returns False if an exchange fails, or if any rank makes no offer, for example because a replica has
+        joined, left or healed. The checker then starts the step over.
         """
         self._swap = None
         self.discards += 1
@@ -189,16 +203,22 @@ class Repeater:
         return True
 
     def _own_offer(self) -> tuple[_Offer | None, Encoded | None]:
-        """Return an offer if this rank can repeat the step, and its recording if a peer can use that."""
+        """Return an offer if this rank can repeat the step, and its recording if a peer can use that.
+
+        ``begin`` sends the recording only if all participating ranks have made an offer.
+        """
         manager = self._manager
         step = self.step
         if step is None or not step.was_discarded or step.batch_number is None:
             return None, None
+        # The checker leaves no result if a peer's outlier has failed the attempt before this rank's check.
         step.results = step.results or [finite_norms(self._loop)]
         encoded = None
         # Only the first repeat swaps. A peer's hardware then shows whether the data causes the outlier.
         if self._loop.batches_can_move and step.attempts == 1 and step.results[0] is not None:
             encoded = step.recording.encoded(step.results)
+        # The inputs must be those of the first attempt. A heal replaces the weights, and ``is_modified``
+        # means that the script has changed a recorded batch in place.
         if manager.has_healed() or step.recording.is_modified or step.is_rejected:
             return None, encoded
         first = step.identity
@@ -225,7 +245,11 @@ class Repeater:
     # --- before the commit --------------------------------------------------------------------------
 
     def compare(self, norms: Norms | None, outlier: Outlier | None) -> bool:
-        """Compare this repeat with the earlier attempts, follow ``rules``, and return whether to repeat."""
+        """Compare this repeat with the earlier attempts, follow ``rules``, and return whether to repeat.
+
+        The result does not decide the commit. The attempt commits unless it has failed, or ``abandon_step``
+        is called here.
+        """
         step = self.step
         swap = self._swap
         assert step is not None
@@ -235,7 +259,8 @@ class Repeater:
         if rows is None:
             self.step = None
             return False
-        # A replica's result is the worst of its ranks' results, field by field.
+        # A replica's result is the worst of its ranks' results, field by field. It has none if a rank lacks
+        # finite norms to compare.
         results = {i: Result(*map(max, zip(*row, strict=True))) for i, row in enumerate(rows) if all(row)}
         tolerance = rules.AUDITED if self.is_audited else rules.SIMILAR
         if received_results is None:  # otherwise ``norms`` belong to another replica's samples
@@ -261,7 +286,8 @@ class Repeater:
         distances = [distance(norms, other) for other in earlier if norms and other]
         if not distances:
             return None
-        # A script's own randomness fails audits on most replicas over time. ``rules`` then blames none.
+        # Remember a failed audit for a while. If most replicas have failed one, the script's own randomness
+        # is a likelier cause than their hardware, and ``rules`` blames none.
         if self.is_audited and not self._swap and max(distances) > rules.AUDITED:
             self._failed_audit_expires_at = self.number + rules.AUDITS_REMEMBERED * (self._audit_every or 0)
         first = earlier[0]
@@ -295,7 +321,7 @@ class Repeater:
             return
         self.was_blamed = True
         self._blames += 1
-        # The buffers of the first attempt come from the same wrong computation.
+        # A commit must not restore the first attempt's buffers, which come from the same wrong computation.
         step.final_buffers = []
         self._report.mark_wrong_result()
         host = socket.gethostname()

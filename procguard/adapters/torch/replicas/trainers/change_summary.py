@@ -1,4 +1,7 @@
-"""Cheap, approximate change detection for arbitrary Python values, fast enough to run in every step."""
+"""Cheap, approximate change detection for arbitrary Python values, fast enough to run in every step.
+
+``transformers.callback_state`` uses it to warn of callback attributes that a restart would lose.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 Each tensor is summarized by a *sketch*: its norm and its dot products with two fixed pseudorandom vectors.
 Nearly equal tensors have nearly equal sketches, so unlike a checksum, a sketch can distinguish rounding error
 from real divergence. After a divergence, a second all-reduce finds the replicas at fault.
+
+``verifier`` calls ``compare``. It raises ``ReplicasDiverged`` for a divergence, and only warns of rounding. A
+replica whose script has loaded other weights since its last step is left out.
 """
 
 from __future__ import annotations

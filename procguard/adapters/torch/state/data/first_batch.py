@@ -30,10 +30,11 @@ _log.addFilter(once_per_console)
 class FirstBatch:
     """Records the first batch of one loader's latest pass.
 
-    No error leaves this class, because an unusual batch or dataset must not end a healthy job.
+    Errors in checksums and reloads are ignored, because unusual data must not end a healthy job.
 
     Attributes:
-        generators: those of the script, from which a dataset may draw without owning them.
+        generators: those of the script, from which a dataset may draw without owning them. ``origin`` sets
+            them, so that a reload leaves them unchanged.
     """
 
     def __init__(self, attributes: Attributes) -> None:
@@ -93,7 +94,8 @@ class FirstBatch:
         if bool(loader.num_workers) != (saved["base_seed"] is not None):
             return
         with suppress(Exception):
-            # Since an earlier pass, an epoch hook may have changed how the same rows are loaded.
+            # A record has a ``selection`` of rows only if its pass had ended. An epoch hook may since have
+            # changed how those rows are loaded, so a difference in the same rows proves nothing (None).
             selection = saved["selection"]
             has_same_rows = selection and selection == contents.selection_of(self._attributes.graph)
             load = partial(self._load, loader, saved)

@@ -1,4 +1,4 @@
-"""Shows how far a long return to the data position has come."""
+"""Shows the progress of a resume that must read many batches again to reach its place in the epoch."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ class ReplayProgress:
         self._line_at = self._began_at + FIRST_LINE_S
 
     def update(self, done: int, remark: str = "") -> None:
+        """Report ``done`` batches. ``remark`` ends the line, and can say why a stream must be read again."""
         self._report()
         now = time.monotonic()
         if now < self._line_at or not 0 < done < self._total or (dist.is_initialized() and dist.get_rank()):

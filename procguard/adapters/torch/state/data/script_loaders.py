@@ -386,7 +386,8 @@ class ScriptLoaders:
     def return_to_position(self, *, trains: bool = True) -> None:
         """Return all loaders to the saved position.
 
-        A job that ``trains`` no further may still read its loaders, as ``update_bn`` does.
+        A job that ``trains`` no further may still read its loaders, as ``update_bn`` does. It returns only
+        those that ``can_skip`` to their position without loading the earlier batches.
         """
         saved = self.saved
         assert saved is not None
@@ -413,7 +414,10 @@ class ScriptLoaders:
         self._serial = max(self._serial, record["serial"])
 
     def _fitted(self, saved: ScriptLoadersRecord, index: int) -> FollowedRecord | None:
-        """Return the record of a loader, for this job's number of ranks and batch size."""
+        """Return the record of a loader, for this job's number of ranks and batch size.
+
+        It keeps the same fraction of the pass: batch 100 on 2 ranks becomes batch 50 on 4.
+        """
         if index >= len(saved["loaders"]) or (record := saved["loaders"][index]) is None:
             return None
         owner = self.followed[index] if index < len(self.followed) else None

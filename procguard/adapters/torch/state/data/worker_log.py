@@ -2,6 +2,10 @@
 
 Workers load ahead of training, so a snapshot needs the state that each had before a given batch, not its
 current one. ``LoaderTracker`` keeps the last few here. A *pass* is one iteration over the loader.
+
+The tracker also sets ``is_idle``, ``base_seed`` and ``dataset``. *Persistent* workers keep their RNG state
+between passes, while others are seeded again. If the states ``are_lost``, the user is warned that a resume
+may not be exact.
 """
 
 from __future__ import annotations

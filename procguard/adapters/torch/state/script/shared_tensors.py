@@ -1,7 +1,8 @@
 """Keeps a tensor in ``state`` tied to the weight whose memory it shares, as those of ``state_dict()`` do.
 
-An average of the weights may cache such tensors. Restored as copies, they would stop following training. A
-tensor that training only changes in place is also restored in place, since the script may hold it or a view.
+``state`` holds the variables that a script passes to its ``Checkpointer``. An average of the weights may
+cache such tensors. Restored as copies, they would stop following training. A tensor that training only
+changes in place is also restored in place, since the script may hold it or a view.
 
 ``Variables.save`` stores the results of ``find_ties`` and ``unreplaced``. Its ``load`` passes them to
 ``restore_ties`` and ``restore``.
