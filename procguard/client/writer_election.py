@@ -16,9 +16,10 @@ POLL_S = 0.05
 class WriterElection:
     """The writer of a step's output is the first member of its quorum that has not exited.
 
-    All replicas hold the same state until the next commit, so any member can replace the writer. That takes a
-    confirmed exit, because a writer that dropped out of the quorum may still be running. Without failure
-    notifications, a writer that is missing from the quorum counts as exited.
+    All replicas hold the same state until the next commit, so any member can replace the writer. That takes
+    the lighthouse's notification that it has failed or left, because a writer that merely dropped out of the
+    quorum may still be running. Without notifications, a writer that is missing from the quorum counts as
+    exited.
 
     Args:
         is_written: returns whether the output is complete. Even a graceful exit may leave it incomplete.

@@ -1,4 +1,7 @@
-"""Tells the launcher on which streams this worker draws tqdm bars. See ``system.logs``."""
+"""Tells the launcher on which streams this worker draws tqdm bars. See ``system.logs``.
+
+A bar leaves its line unfinished, so the launcher begins a new line before it logs to that stream.
+"""
 
 from __future__ import annotations
 

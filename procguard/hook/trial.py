@@ -3,6 +3,9 @@
 A *warm* worker is forked from a standby process, which has imported its packages before the script ran. A
 *cold* worker is a new process. They differ if the script sets an environment variable that such an import
 reads.
+
+``standby`` adds a ``Trial`` to ``pending`` in a forked worker. ``one_world.cold_retry`` takes it from there,
+and ends the attempt if any rank differs.
 """
 
 from __future__ import annotations

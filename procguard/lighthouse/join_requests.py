@@ -5,8 +5,8 @@ two ranks:
 
 1. Rank 0 sends a Hello, whose ``token`` identifies its process. A becomes a ``Member`` with a new
    incarnation, and a ``Slot`` for that rank. Rank 1's Hello adds the second slot.
-2. Each rank's listener sends a Hello too, with the same token and a unique pub/sub ``topic``. It is welcomed
-   once it has subscribed to failure notifications under that topic.
+2. Each rank's *listener*, the helper that sends its heartbeats, sends a Hello too, with the same token and a
+   unique pub/sub ``topic``. It is welcomed once it has subscribed to failure notifications under that topic.
 3. The lighthouse restarts, with a higher epoch and no state. A's next Hello has a ``claim``: the incarnation
    that it wants to keep, and its last quorum, which included B.
 4. ``_restore_quorum`` adds B as *suspect* (possibly failed). Unless B reconnects in time, ``expire`` marks it
@@ -107,8 +107,8 @@ class JoinRequests:
         """Apply the decision of ``admission``. ``existing`` is the member that has the sender's replica ID.
 
         ``REJOIN`` tells the sender that its claim has ended. ``RESUME`` (the same process) and ``JOIN_GROUP``
-        (another rank) keep it. The other decisions create a member, with a new incarnation (``JOIN``)
-        or the claimed one (``ADOPT``). Those with ``SUPERSEDE`` first mark it as failed.
+        (another rank) keep ``existing``. The other admissions create a member, with a new incarnation
+        (``JOIN``) or the claimed one (``ADOPT``). Those with ``SUPERSEDE`` first mark ``existing`` as failed.
         """
         existing = job.members.get(hello.replica_id)
         admitted = admission.admit(hello, existing, job.notices.latest_for(hello.replica_id), self._ids.epoch)

@@ -7,6 +7,9 @@ other records of a job with replicas:
   of the replicas that each node rank runs (``nodes``).
 - Each replica that spans several nodes has a rendezvous, a ``Run``. In the run's current ``round``, each
   node's ``offer.replica`` names that replica.
+
+A silent node keeps its rank while ``is_training`` or ``awaits_last_copy`` holds. If a spare has taken the
+rank, a returning node gets it back if it ``is_ahead``, or if the spare has not trained yet.
 """
 
 from __future__ import annotations

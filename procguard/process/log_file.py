@@ -52,7 +52,11 @@ CATCH_UP_ROUNDS_MAX = 100
 
 
 class LogFile:
-    """A rotating log file. Thread-safe. Rotation is disabled until ``bytes_max`` is set."""
+    """A rotating log file. Thread-safe.
+
+    ``log_rotation.LogFiles`` sets ``bytes_max`` and ``backups``, and calls ``cut_front`` when the file is too
+    large. If that fails, it uses the ``drop_`` methods to free space, and cuts without a backup.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path

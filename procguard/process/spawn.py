@@ -1,4 +1,6 @@
-"""Spawns, adopts, signals and reaps worker processes for the guard (ProcGuard's process supervisor).
+"""Spawns, adopts, signals and reaps worker processes for a ``ProcessManager``.
+
+Here, the *guard* is the process that owns the manager: ProcGuard's process supervisor, or a launcher.
 
 Each worker's main process runs in its own session. After it exits, it is not reaped until its *orphans*
 (surviving descendants) are gone too. This keeps the kernel from reusing its PID, group ID and session ID.

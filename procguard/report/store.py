@@ -1,4 +1,4 @@
-"""Keeps one record per launch in the checkpoint directory. Every function can block, and raise ``OSError``.
+"""Keeps one record per launch in the checkpoint directory. Storage calls can block, and raise ``OSError``.
 
 Writes alternate between two files, so one is intact even if a host loses power before it has flushed a write.
 """
@@ -21,7 +21,7 @@ PAGE_NAME = "report.html"
 PAGE_TITLE = "<title>ProcGuard report</title>"
 LAUNCHES_MAX = 500
 RECORD_BYTES_MAX = 1 << 25
-RETRY_S = 5.0
+RETRY_S = 5.0  # how long the report's writers retry a request to a bucket
 _FILE = re.compile(r"([0-9]{9}-[0-9a-f]{8})\.[01]\.json")
 
 

@@ -107,7 +107,7 @@ class StoredCheckpoint:
         self._verified: set[tuple[int, Chunk]] = set()
 
     def hold_files(self, chunks: Iterable[tuple[int, Chunk]]) -> None:
-        """Open the files of these chunks now. On a file system, a running job may then delete them."""
+        """Open these chunks' files now. On a file system, they stay readable if the job deletes them."""
         names = {dcp_files.data_file(rank, chunk.file) for rank, chunk in chunks}
         for name in sorted(names)[:OPEN_FILES_MAX]:
             self._open(name)

@@ -106,7 +106,10 @@ class HelperProcess:
 
 
 def linger_after_parent_exit(seconds: float) -> None:
-    """Delay killing this helper until ``seconds`` after its parent exits. Does nothing outside a helper."""
+    """Delay killing this helper until ``seconds`` after its parent exits. Does nothing outside a helper.
+
+    A lighthouse uses that time to announce that the workers of its killed launcher have exited.
+    """
     prctl = ctypes.CDLL(None).prctl
     current = ctypes.c_int()
     parent = os.getppid()

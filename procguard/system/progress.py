@@ -121,7 +121,7 @@ class StepTimeEstimator:
 
     def __init__(self) -> None:
         self.steps = 0
-        self.observed_s = self.longest_s = 0.0
+        self.observed_s = self.longest_s = 0.0  # ``HangDetector`` derives ``floor_s`` from the longest gap
         self._step_times: deque[float] = deque(maxlen=SAMPLES_MAX)
         self._sample_s = 0.0
         self._sample_steps = 0

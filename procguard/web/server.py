@@ -1,7 +1,8 @@
 """Runs the HTTP API and dashboard on a background thread, so that clients cannot block the host process.
 
-The server exposes a *guard* (the process supervisor), a *lighthouse* (the quorum server), or both. A
-*launcher* is a ``procguard-worker`` process that runs a worker on another machine for the guard.
+The server exposes a *guard* (the process supervisor), a *lighthouse* (the quorum server), both, or the job of
+one ``procguard-run``. A *launcher* is a ``procguard-worker`` process that runs a worker on another machine
+for the guard. A *snapshot* is the guard's status.
 """
 
 from __future__ import annotations
@@ -50,11 +51,11 @@ BACKLOG = 512
 
 
 class WebServer:
-    """The web server of a guard or a standalone lighthouse.
+    """The web server of a guard, a standalone lighthouse or ``procguard-run``.
 
     Args:
         config: The address and access settings.
-        guard: The guard to show and control, or None for a standalone lighthouse.
+        guard: The guard to show and control, if any.
         remote: The guard's API for launchers. If None, launchers cannot register.
         lighthouse: The lighthouse to show, if any.
         directory: Where to save the API token, if the server generates one.

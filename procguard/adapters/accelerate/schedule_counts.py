@@ -23,6 +23,8 @@ def guess_schedule_counts(
 
     Args:
         batches: the length of the unprepared loader, if it has one.
+        replicas: ``Accelerator(replicas=...)``, by which ``prepare`` divides the loader's length. Its default
+            is 1, even if the launcher has started more.
         has_joined: whether the replica has joined the job, so that the script has the prepared loader.
     """
     length = scheduler.length

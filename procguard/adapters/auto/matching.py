@@ -51,6 +51,8 @@ def choose(
     is_restart = bool(own.launch) and own.launch == expected.launch
     if len(stored) == 1:
         # A file may have been edited, or a seed drawn. That must not cost a job its only training.
+        # But if that training has finished in this launch, a restart with other essential settings has moved
+        # on to the next trial. Other ``TRIAL`` parameters mean another trial even before then.
         is_same = names.isdisjoint(own.essential if is_restart and has_first_finished else [TRIAL])
     elif own.ranks != expected.ranks:
         # Many settings are derived from the number of ranks, so only the essential ones count.

@@ -2,6 +2,8 @@
 
 By default, Lightning writes a checkpoint to ``/tmp`` and then moves it into place. Across file systems, that
 move is a copy, so a crash partway through destroys the previous checkpoint.
+
+With ``is_written``, ``strategy`` finds out whether another replica has already saved the current step.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from procguard.adapters.torch.state.signatures import tensor_signature
 
 FILE = "procguard_modules_{rank}.pt"
 MAX_ITEMS = 1000
-"""How many items of a container are searched. A longer one, such as a dataset, holds no modules."""
+"""How many items of a container are searched. A longer one is probably a dataset."""
 
 
 class HeldModules:
@@ -63,13 +63,17 @@ class HeldModules:
             torch.save(state, directory / FILE.format(rank=rank))
 
     def load(self, directory: Path, rank: int) -> None:
+        # Fall back to rank 0's file, because it may be the only rank that has written the checkpoint.
         for path in (directory / FILE.format(rank=writer) for writer in (rank, 0)):
             if path.exists():
                 self.load_state_dict(torch.load(path, map_location="cpu", weights_only=True))
                 return
 
     def trained_outside_model(self) -> str | None:
-        """Describe the optimizer's parameters that the model does not have, or return None."""
+        """Describe the optimizer's parameters that the model does not have, or return None.
+
+        Their gradients would not be averaged, so the trainer then allows only one replica.
+        """
         groups = self._trainer.optimizer.param_groups
         outside = {
             id(parameter) for group in groups for parameter in group["params"] if parameter.requires_grad
@@ -93,7 +97,7 @@ class HeldModules:
         seen = {id(tensor) for tensor in (*model.parameters(), *model.buffers())} if modules else set()
         for name, module in modules:
             for sharded in fsdp_modules(module):
-                sharded.reshard()
+                sharded.reshard()  # a forward pass can leave gathered weights behind
             for key, tensor in (*module.named_parameters(), *module.named_buffers()):
                 if id(tensor) not in seen and not tensor.is_meta:
                     seen.add(id(tensor))

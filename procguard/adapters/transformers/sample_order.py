@@ -42,7 +42,7 @@ class TrainerDraws:
 
     Attributes:
         starts: keeps the generators' states at a recent epoch in the training state, so that a restart need
-            not replay all earlier epochs. It is set once the loader exists.
+            not replay all earlier epochs. ``training_data`` sets it once the loader exists.
     """
 
     def __init__(self, sampler: Any) -> None:
@@ -135,7 +135,10 @@ class TrainerOrder(CustomOrder):
         return islice(cycle(items), self.length)
 
     def repeats_batches(self, ranks: int) -> bool:
-        """Return whether a rank usually gets the same batch twice in a row."""
+        """Return whether a rank usually gets the same batch twice in a row.
+
+        ``batch_plan`` then allows only one replica, because the trainer may keep state between the two.
+        """
         if isinstance(self.source, (RandomSampler, WeightedRandomSampler)):
             return False
         batches = [tuple(self._batch(0, index)) for index in range(min(COMPARED_BATCHES, self._batch_count))]

@@ -64,12 +64,16 @@ class Allocation:
         self._is_exiting = False
 
     def why_job_cannot_continue(self) -> str:
-        """Return why the job must be requeued now that its first node is lost, or an empty string."""
+        """Return why the job must be requeued now that its first node is lost, or an empty string.
+
+        ``slurm.watch_first_node`` calls this during training, and does the requeuing.
+        """
         if self._directory is None:
             return "Pass --checkpoint-dir to continue without that node"
         # Tasks block once the output that slurmstepd cannot send to srun has filled its buffers.
         if any(stat.S_ISFIFO(os.fstat(fd).st_mode) or os.isatty(fd) for fd in (STDOUT_FD, STDERR_FD)):
             return "Its srun carried the output. Use srun --output=%x-%j-%t.log to continue without that node"
+        # Once this task is exiting, ``finish`` decides instead, by its exit code.
         if self._is_lease_renewed() or self._is_exiting:
             return ""
         return f"No other node hosts the lighthouse in {self._directory}"
@@ -158,7 +162,7 @@ class Allocation:
         return False
 
     def _end_allocation(self, exit_code: int) -> None:
-        """Requeue a job that was stopped or may succeed on another try, and cancel any other."""
+        """Requeue a job that was stopped, or killed by a signal and may yet succeed. Cancel any other."""
         restarts = int(self._environment.get("SLURM_RESTART_COUNT") or 0)
         if exit_code == STOPPED or (exit_code >= SIGNAL_BASE and restarts < REQUEUES_MAX):
             _log.warning("Requeuing the job after exit code %d, because its batch script was lost", exit_code)

@@ -356,7 +356,7 @@ class HostingThread:
             return
         elif isinstance(effect, hosting_types.AccessLease):
             self._storage.call(partial(self._access, effect))
-        else:
+        else:  # ``StartLighthouse``, whose ``problem`` is a storage error that has delayed it
             if effect.problem and self.node_count:  # other jobs keep training without a lighthouse
                 self.recorder.storage_failed(effect.problem, effect.delay_s)
             self._starter.call(partial(self._start, effect.after_epoch))

@@ -61,9 +61,10 @@ class Evidence(NamedTuple):
 
 def advice(evidence: Evidence, *, auto_prepare: bool) -> str:
     """Return how to protect the job, or an empty string while the workers may yet do that."""
-    if auto_prepare and evidence.lacks_hook:
+    if auto_prepare and evidence.lacks_hook:  # a Checkpointer needs no hook
         return HOOK_LOST
     is_overdue = evidence.has_finished or evidence.running_s >= UNUSED_S
+    # An update shows that the script trains unprotected. Without one, it may still be setting up.
     if evidence.has_updated or (is_overdue and (evidence.has_torch or auto_prepare)):
         return NO_TRAINER if auto_prepare else ADD_FRONT_END
     return ""

@@ -2,6 +2,9 @@
 
 Progress reports arrive on a Unix socket. Timers, which workers set with torch's ``FileTimerClient``, arrive
 on a named pipe. Workers that run an older ProcGuard release send their progress reports on the pipe too.
+
+This module itself reports two kinds of hang: an expired timer, and uninterruptible sleep. Progress reports go
+to the ``HangDetector``, which ``investigator`` and ``world_watch`` query for the other kinds.
 """
 
 from __future__ import annotations
@@ -97,7 +100,7 @@ class Liveness:
         stuck_timeout_s: how long a worker may stay in uninterruptible sleep. If None, it is read from
             ``environment``.
         hangs: receives the workers' progress reports.
-        on_hang: called for each hung worker, from any thread.
+        on_hang: called from any thread, for an expired timer or a worker in uninterruptible sleep.
         stack: monitoring stops when the caller closes this ``ExitStack``.
 
     Raises:

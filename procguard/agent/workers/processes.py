@@ -44,6 +44,8 @@ class Workers:
             temporary directory.
         post: a callback for worker events. It must not block.
         on_agent_death: whether the workers are killed or keep running if this process is killed.
+        link: with ``--replicas``, it has a ``ProcessManager`` that this node's groups share, and a prefix
+            that tells their workers apart. Separate managers would reap each other's workers.
 
     Raises:
         StateError: the directory cannot be used.

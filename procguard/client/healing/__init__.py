@@ -2,6 +2,9 @@
 
 ``transport`` is the entry point that the Manager uses. ``server`` serves a state dict, ``fetch`` downloads
 one, and ``stream`` serializes it without pickle.
+
+``state_checksum`` lets replicas compare their states. The other modules support the transfer, for example by
+skipping arrays that this rank already has (``reuse``).
 """
 
 from __future__ import annotations

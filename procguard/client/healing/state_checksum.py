@@ -27,7 +27,7 @@ from procguard.client.healing.stream import DEPTH_MAX, encode_leaf
 
 SUM_BYTES = 8
 SUM_MAX = (1 << 8 * SUM_BYTES) - 1
-# Release 13b36b59 defined this constant here.
+# Unused here, but kept importable for compatibility.
 BLOCK_ROWS = array_sums.BLOCK_ROWS
 
 DeviceSums = Callable[..., Sequence[bytes]]

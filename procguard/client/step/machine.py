@@ -1,11 +1,11 @@
 """The step state machine: decides when a rank reuses or requests a quorum, heals, commits and stops.
 
-It does no I/O and reads no clock. Its caller reports events and carries out the decisions, in this order::
+It does no I/O and reads no clock. ``StepDriver`` reports events and carries out the decisions, in order::
 
     next_round -> begin -> plan -> adopt -> record_load -> vote -> finish
 
-``plan`` and ``adopt`` run only after a quorum request, and ``record_load`` only after a heal. Methods run on
-the training thread, except in the sections marked for the background quorum and failure-handling threads.
+``Formation`` calls ``plan`` and ``adopt`` after a quorum request, and ``record_load`` follows a heal. Methods
+run on the training thread, except in the sections marked for the quorum and failure-handling threads.
 
 A ``Round`` is one attempt at a step. Replicas A and B share a standing quorum, which has a nonzero sequence
 number in ``Quorum.formation``. On A:

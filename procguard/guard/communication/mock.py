@@ -75,6 +75,7 @@ class MockCommunicationAdapter(CommunicationAdapter):
         arguments: Mapping[str, Any] | None = None,
         timeout_s: float | None = None,
     ) -> CommandAnswer:
+        # Like the ``zmq`` adapter, whose callbacks run on the thread that would receive the answer.
         if getattr(self._in_callback, "now", False):
             raise UsageError("a heartbeat callback cannot send commands; use another thread")
         decoded = json.loads(encode_arguments(command, arguments))

@@ -4,6 +4,8 @@
 - ``plan`` decides which steps a recovery takes, and ``chain`` executes them.
 - ``state`` persists each step, so that a restarted guard can resume an interrupted recovery.
 - ``reload`` applies a changed configuration file.
+
+The other modules serve these, for example with the tasks' assignment and the order of starts.
 """
 
 from __future__ import annotations

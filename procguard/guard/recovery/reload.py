@@ -118,6 +118,8 @@ class Reload:
                 errors.__setitem__,
             )
 
+        # This stops the workers that ``prepare`` returns, and then calls ``start``. It holds the recovery
+        # lock in both callbacks, but not during the stop, which can be slow.
         self._recovery.replace_workers(prepare, StopReason.RELOAD, start)
         records = self._state.document.workers
         for worker_id in change.to_start:

@@ -61,6 +61,8 @@ def apply(record: LaunchRecord, entry: Entry) -> None:
     feed, number, at, event, server = entry
     if feed not in record.feeds:
         record.feeds = [*record.feeds, feed][-FEEDS_MAX:]
+        # These fields describe one feed. The time until its first commit is a pause: the launch's startup, or
+        # else a takeover.
         record.position = 0
         record.declared_s = 0.0
         record.began_at = record.began_at or at
@@ -117,6 +119,7 @@ def closed(record: LaunchRecord, outcome: Outcome | None, at: float) -> LaunchRe
     record = deepcopy(record)
     record.outcome = outcome
     record.updated_at = at
+    # Without replicas, ``builder`` keeps the length of a stall in progress in ``stalled_s``.
     stalled_until = min(at, (record.accounted_at or 0.0) + record.stalled_s)
     record.stalled_s = 0.0
     if (pause := record.pause) is not None:

@@ -46,7 +46,10 @@ class LighthouseLink:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this node is the reporter or the deputy, and has long had no answer."""
+        """Whether this node is the reporter or the deputy, and has long had no answer.
+
+        In a job without replicas, ``Publisher`` then posts an alert about a stall without the lighthouse.
+        """
         receipt = self.receipt
         silent_s = time.monotonic() - self.answered_at
         if receipt is None or not (receipt.is_reporter or receipt.is_deputy):

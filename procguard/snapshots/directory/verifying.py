@@ -1,4 +1,7 @@
-"""Verifies a checkpoint's files as they are read, and reports every defect as ``Damaged``."""
+"""Verifies a checkpoint's files as they are read, and reports a missing or corrupt one as ``Damaged``.
+
+Other I/O errors pass through unchanged, because they do not show that the checkpoint is at fault.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 A *mirror* is a copy of one rank's snapshot, and a *slot* is a buffer in shared memory. A slot counts as empty
 until it is *sealed*, so a transfer that is interrupted or damaged leaves no mirror. ``transfer`` is the
-sender.
+sender. ``service`` calls ``expect`` when nodes are paired, and sets ``reserved_bytes``.
 """
 
 from __future__ import annotations

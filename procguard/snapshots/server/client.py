@@ -1,7 +1,8 @@
 """A worker's connection to the snapshot server of its node.
 
 The server runs in the launcher, and owns the shared memory (*slots*) in which snapshots outlive a crashed
-worker. The ``announce_`` methods send the fields that ``messages.WorkerUpdate`` describes.
+worker. ``slots`` and ``announce_directory`` send a ``Request``. The other ``announce_`` methods send the
+fields that ``messages.WorkerUpdate`` describes.
 """
 
 from __future__ import annotations

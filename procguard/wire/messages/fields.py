@@ -45,6 +45,7 @@ def optional_fields(*names: str) -> Callable[[type[R]], type[R]]:
     """Class decorator that names the trailing fields that older peers do not send.
 
     The decoder fills in their defaults. It requires all other fields, even those that have a default.
+    Without ``names``, it therefore requires every field.
     """
 
     def declare(record: type[R]) -> type[R]:

@@ -18,7 +18,7 @@ wrap_exit_functions()
 def finish_at_exit(finish: Callable[..., None], method: str) -> None:
     """Call ``finish(has_failed=...)`` so that it saves the live state only after a known success.
 
-    ``method`` names the call that the script has omitted.
+    A failed script may have stopped in the middle of a step. ``method`` names the call that it has omitted.
     """
     ending = script_exit.ending()
     if ending is Ending.UNKNOWN:

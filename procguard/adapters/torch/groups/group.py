@@ -94,7 +94,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     step, the reduce op, and a checksum of the tensors' dtypes and sizes.
 
     On CPUs, the ring carries a step's 32-bit and 64-bit tensors itself, instead of the announcement. That
-    spares a round trip and the handoffs to Gloo's threads, and an abort stops it.
+    spares a round trip and the handoffs to Gloo's threads, and an abort stops it. The exception is a quorum
+    in which a rank has given Gloo its own interface or transport.
     """
 
     compares_checksums = True

@@ -1,1 +1,4 @@
-"""Inspects a model, its optimizers and the random number generators. Read ``parallelism`` first."""
+"""Helpers to inspect and load a model and its optimizers, seed RNGs and time GPU waits.
+
+Read ``parallelism`` first.
+"""

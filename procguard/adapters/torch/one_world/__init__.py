@@ -12,4 +12,10 @@ Each front end describes its job with a ``JobState``, and tells a ``Session`` wh
 - ``lightning_hooks``, ``lightning_ranks``, ``lightning_settings``, ``lightning_versions``: Lightning's
   checkpoint hooks, its choice of devices, the script's settings, and what a version must have.
 - ``lightning_state``: what Lightning's own checkpoints lack.
+- ``lightning_directories``, ``transformers_best_model``: keep a job's best models across restarts.
+- ``placement``: chooses the directory of a trainer's call.
+
+``session`` resumes and saves the state. ``resume_check`` and ``step_recorder`` compare a repeated step with
+its first attempt, and ``cold_retry`` ends a warm attempt that differs. ``nan`` handles weights that become
+NaN, and ``early_exit`` a loop that the script leaves early.
 """

@@ -100,7 +100,7 @@ class TrainerSession:
             settings,
             ranks=group,
             earlier_steps=training.earlier_steps,
-            needs_every_rank=True,
+            needs_every_rank=True,  # each rank has its own data position
             overhead=TRAINER_OVERHEAD,
             **arguments,
         )

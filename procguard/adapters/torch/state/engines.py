@@ -1,7 +1,7 @@
 """The state of DeepSpeed and FSDP1, which each rank saves as it holds it, without collectives.
 
 ProcGuard does not know how these engines divide their tensors, so only the same ranks can resume them. This
-module imports neither engine, and holds all use of DeepSpeed's private attributes.
+module imports neither engine.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ class DeepSpeedState:
     """A DeepSpeed engine, with its optimizer, schedule and counters.
 
     Attributes:
-        saves_weights: set it to False if you save the module in ``replicated`` yourself.
+        saves_weights: ``JobState`` clears it below ZeRO 3, and saves the weights once instead of per rank.
         replicated: the module and the ranks that each hold all of its weights, or None with ZeRO 3.
     """
 

@@ -2,6 +2,9 @@
 
 These are sharded or custom optimizers, and those that share a parameter or train one outside the model.
 ``JobState`` saves them by their index, separately for each rank.
+
+``LooseParameters`` saves the values of those outside parameters. Both classes implement ``job.Part``, whose
+``load`` returns the names of what it could not restore.
 """
 
 from __future__ import annotations
@@ -90,6 +93,7 @@ class OtherOptimizers:
         parameters = dict(self._model.named_parameters())
         for index in sorted(saved.keys() & self._optimizers.keys()):
             optimizer = self._optimizers[index]
+            # ``load_state_dict`` needs as many groups as were saved, so recreate those that training added.
             already_added = len(optimizer.param_groups) - self._initial_groups[index]
             for names in record["added"].get(index, [])[already_added:]:
                 if all(name in parameters for name in names):

@@ -64,10 +64,12 @@ class Destinations:
         # The load would overwrite a parameter and its optimizer state anyway.
         if self.model.parameter_at(path) is not None:
             return True
+        # These cannot be written in place. With a stride of 0, several elements share their memory.
         if not is_dense(live) or live.is_inference() or 0 in live.stride():
             return False
         if any(str(part).endswith(EXTRA_STATE_SUFFIX) for part in path):  # ``set_extra_state`` loads it
             return False
+        # ``JobState`` lists the other entries whose live tensors a load overwrites or drops anyway.
         return any(path[: len(prefix)] == prefix for prefix in self.model.loaded_in_place)
 
     def _on_device(self, node: TensorNode, live: Any) -> torch.Tensor:

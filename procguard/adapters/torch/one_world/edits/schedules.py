@@ -143,6 +143,7 @@ class _Schedule:
         is_absolute = self.is_stock or type(scheduler) is OneCycleLR  # most others scale the previous rate
         if not (self._is_stretched and is_absolute):
             return
+        # ``OneCycleLR.get_lr`` raises beyond the end of its schedule, where a shortened training can be.
         if scheduler.last_epoch > getattr(scheduler, "total_steps", inf):
             return
         with warnings.catch_warnings():

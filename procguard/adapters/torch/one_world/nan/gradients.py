@@ -12,7 +12,7 @@ from procguard.arrays.dtensors import local
 
 
 class OwnGradients:
-    """Reads every gradient, so use it only for the steps that are repeated after a NaN."""
+    """Reads every gradient, so ``NanWatch`` uses it only for the steps that are repeated after a NaN."""
 
     def __init__(self, model: torch.nn.Module, parameters: Iterable[torch.Tensor]) -> None:
         self._hooks: list[Any] = []
@@ -37,7 +37,7 @@ class OwnGradients:
         for parameter in parameters:
             is_trained = parameter.requires_grad and not torch.nn.parameter.is_lazy(parameter)
             if is_trained and id(parameter) not in self._watched:
-                self._watched[id(parameter)] = parameter
+                self._watched[id(parameter)] = parameter  # keeps its ID from being reused
                 self._hooks.append(parameter.register_hook(self._record))
 
     @internals.outside_of_dynamo
@@ -50,5 +50,6 @@ class OwnGradients:
             values = local(gradient.detach())
             if values.is_sparse:
                 values = values.coalesce().values()
+            # ``isfinite`` rejects compressed sparse layouts and some float8 types.
             if values.layout is torch.strided and values.dtype.itemsize > 1:
                 self._are_finite.append(values.isfinite().all())

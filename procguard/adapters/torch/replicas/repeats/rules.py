@@ -1,7 +1,8 @@
 """Decides what the repeat of a step has shown. Pure. Every rank has the same results, and decides alike.
 
-Two results can also differ because the script has randomness or state that a repeat does not restore. So a
-replica is blamed only if a *control* shows that other results of the step were reproduced.
+Two results can also differ because the script has randomness or state that a repeat does not restore. So
+blame needs a *control*: another result of the step that was reproduced. The exception is a replica that
+produces outliers on two sets of samples, while its peer does not.
 
 ``GradientChecker`` repeats a step that has an unusually large gradient (an *outlier*), or as a routine
 *audit*. A *distance* is the relative difference between the gradient norms of two attempts, from 0 to 1. A

@@ -1,4 +1,8 @@
-"""Compares a replica's training state with a peer's, to tell real divergence from rounding errors."""
+"""Compares a replica's training state with a peer's, to tell real divergence from rounding errors.
+
+``Verifier`` calls ``compare`` if the checksums differ after a heal. Only ``errors`` make the replica heal
+again, and not if the peer has non-finite values, which a heal would spread. The other lists lead to warnings.
+"""
 
 from __future__ import annotations
 

@@ -34,7 +34,11 @@ _ITER = -1
 
 @dataclass(eq=False)
 class Pass:
-    """What is known about one iteration over a loader. It outlives the iterator."""
+    """What is known about one iteration over a loader. It outlives the iterator.
+
+    ``fetch`` counts the batches. ``ScriptLoaders`` lowers ``untrained`` when a step ends, and sets
+    ``offset``, the last two flags, and the loader's ``latest`` and ``training_passes``.
+    """
 
     number: int
     """Counts the loader's passes in this epoch from 1. It is 0 if the pass began before the epoch."""

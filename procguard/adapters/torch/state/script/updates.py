@@ -1,4 +1,8 @@
-"""Detects the optimizer steps of a hand-written loop, and saves the gradients that no step has used yet."""
+"""Detects the optimizer steps of a hand-written loop, and saves the gradients that no step has used yet.
+
+``EpochLoop`` calls ``begin_batch``, ``poll`` and ``end_epoch``. The methods that save and load implement
+``job.Part``.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,9 @@
-"""What ``position``, ``tracker`` and ``other_loaders`` keep up to date while the loop trains."""
+"""The records from which a resume returns to its position in the data.
+
+The parent package's ``position``, ``tracker`` and ``other_loaders`` update them while the loop trains:
+
+- ``pass_log``: the batches of one iteration over a ``DataLoader``.
+- ``loader_states``: the RNG state and the attributes that decide a loader's next samples.
+- ``origin_choice``: the instant from which a resume repeats the loop's ``iter`` and ``next`` calls.
+- ``unfollowed``: the iterators whose position is not saved.
+"""
