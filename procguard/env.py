@@ -1,4 +1,4 @@
-"""Declares and parses ProcGuard's ``PROCGUARD_*`` and ``TORCHFT_*`` environment variables.
+"""Declares and parses most of ProcGuard's ``PROCGUARD_*`` and ``TORCHFT_*`` environment variables.
 
 Whitespace is stripped, an empty value counts as unset, and ``TORCHFT_X`` is the fallback for ``PROCGUARD_X``.
 An unset variable reads as None, because defaults are up to the caller. The ``parse_*`` functions are public

@@ -1,7 +1,10 @@
-"""The subcommands of ``procguard``, except ``demo``. ``procguard.main`` imports each one on first use.
+"""The subcommands of ``procguard`` that inspect or control a job.
 
-Most of them send a request to a guard (the process supervisor) or a lighthouse (the quorum server) and print
-the response. See ``status_and_kill`` for an example that supports both.
+``procguard.main`` imports each one on first use. It also lists those that are in other packages, such as
+``demo``, ``selftest``, ``check-node`` and the guard's own.
+
+Most modules here query a guard (the process supervisor), a lighthouse (the quorum server) or a checkpoint
+directory, and print the result. See ``status_and_kill`` for an example.
 """
 
 from __future__ import annotations

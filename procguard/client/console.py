@@ -16,6 +16,7 @@ def recovery_level(error: Exception | None = None) -> int:
 
     A step that fails with another kind of ``error``, such as a mismatch, remains a warning.
     """
+    # Compare the exact type, because ``CollectiveMismatch`` is a ``CollectiveError`` too.
     is_routine = error is None or type(error) in _CAUSED_BY_PEERS
     return logging.DEBUG if is_routine and _is_quiet(NARRATED) else logging.WARNING
 

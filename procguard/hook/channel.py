@@ -1,4 +1,7 @@
-"""Length-prefixed JSON messages on a Unix stream socket, optionally with file descriptors."""
+"""Length-prefixed JSON messages on a Unix stream socket, optionally with file descriptors.
+
+The launcher uses them to talk to its own processes, such as the standby and the hook in each worker.
+"""
 
 from __future__ import annotations
 

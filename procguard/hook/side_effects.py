@@ -1,4 +1,10 @@
-"""Detects import side effects that make a module unsafe to import before forking workers."""
+"""Detects import side effects that make a module unsafe to import before forking workers.
+
+The standby process (``preload``) polls ``SideEffects`` around its imports, and marks a module that has one as
+unsafe. Such an effect would precede the script's own seeding or logging setup, or all forked workers would
+share its lock or memory. With ``find_module_files``, the standby detects modules that were installed or
+removed after its imports.
+"""
 
 from __future__ import annotations
 

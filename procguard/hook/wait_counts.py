@@ -2,6 +2,9 @@
 
 Under Gloo, the hook's thread samples the main thread, which adds nothing to a step. Under NCCL, the host runs
 ahead of its GPU, so only the times that the training session has measured on the device count.
+
+That thread (``hook.monitor``) calls ``sample`` after each ``delay_s``, and ``take`` at the launcher's
+request.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 If a stop was requested *before* a worker exited, the exit counts as a stop, whatever its code or signal.
 ProcGuard's own signals are therefore never reported as crashes, and a crash that precedes the request remains
-a crash. Every stop request carries a ``StopReason``.
+a crash. Every stop request carries a ``StopReason``. The stop of a hung worker (``WATCHDOG``) still counts as
+a failure.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ class FileComparison:
     skipped: list[str] = field(default_factory=list)
     """Logs, and other files whose names change in each run."""
     unpaired_tensors: list[str] = field(default_factory=list)
-    """Tensor files whose names change in each run."""
+    """Tensor files whose names change in each run. They make the rehearsal inconclusive."""
     extra: list[str] = field(default_factory=list)
 
 

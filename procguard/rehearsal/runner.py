@@ -1,4 +1,9 @@
-"""Runs the job once with the real launcher, and relaunches it after the preemption."""
+"""Runs the job once with the real launcher, and relaunches it after the preemption.
+
+``rehearsal.command`` creates a ``Runner`` for each run of ``--rehearse``. The *reference* is an earlier run
+without faults, which shows how long the job should take. The launcher recovers from a kill itself, but exits
+after a preemption.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Runs one job of the self-test in its own directory, and reads the steps that its workers commit."""
+"""Runs one job of the self-test in its own directory, and reads the steps that its workers commit.
+
+A ``Plan`` selects the mode: ``PLAIN`` is the torchrun baseline, and the others are two replicas,
+``--auto-prepare`` and one world. A plan with ``timed_from`` measures step times. Without it, the job trains
+until it is stopped, while the caller injects faults.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +75,7 @@ class Job:
         # The launcher does not let replicas share a GPU, so hide a single one. ``trainer`` restores it.
         environment = {"CUDA_VISIBLE_DEVICES": plan.visible_gpus if len(plan.machine.gpus) >= workers else ""}
         if workers > 2:
+            # A replica with several GPUs uses two communicators concurrently, which could otherwise deadlock.
             environment["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"
         launcher = ["procguard.agent", "--checkpoint-dir=checkpoints"]
         options = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={workers}"]

@@ -5,6 +5,9 @@ stores one rank's *part* of a snapshot: a header page, the tensor shards (*chunk
 
 To fill a slot, the worker clears the header, copies the data, and then writes a new header to *seal* the
 slot. An unsealed slot counts as empty, so a crash during the copy cannot leave a corrupt snapshot.
+
+A *mirror* is a copy of another node's snapshot, which survives the loss of that node. The header page also
+holds a *fingerprint*: samples of the next step, with which a resume checks its repeat of that step.
 """
 
 from __future__ import annotations
@@ -74,7 +77,7 @@ class Index(msgspec.Struct, frozen=True):
 
 
 class Slot:
-    """One snapshot buffer. Only the rank that owns it writes to it."""
+    """One snapshot buffer. Its rank fills it, or the snapshot server does if it holds a mirror."""
 
     def __init__(self, descriptor: int | None = None) -> None:
         self.descriptor = memfd_create("procguard-snapshot") if descriptor is None else descriptor
@@ -196,6 +199,7 @@ class Snapshot(NamedTuple):
     def is_whole(self) -> bool:
         """Whether this node's parts make a checkpoint without any other node's."""
         index = self.metadata
+        # *Symmetric* ranks all train the same model, unlike the stages of a pipeline.
         return index.part.is_symmetric and not index.needs_every_rank and not missing_tensor(self.parts)
 
     @property

@@ -75,7 +75,10 @@ def summarize(part: Part, crc32: int) -> PartSummary:
 
 
 def proves_complete(summaries: Mapping[int, PartSummary], part_of: Callable[[int], Part]) -> bool:
-    """Return True if every element of every tensor is stored once. Otherwise, ``missing_tensor`` decides."""
+    """Return True if every element of every tensor is stored once.
+
+    False is inconclusive. The caller then runs ``format.missing_tensor``, which needs all full indexes.
+    """
 
     @lru_cache(maxsize=16)
     def tensors_of(rank: int) -> set[tuple[int, str, tuple[int, ...]]]:

@@ -12,7 +12,10 @@ from typing import Any
 
 
 def after_import(name: str, patch: Callable[[Any], None]) -> None:
-    """Call ``patch`` with the module ``name``: now if it is loaded, and otherwise right after its import."""
+    """Call ``patch`` with the module ``name``: now if it is loaded, and otherwise right after its import.
+
+    A later import is not patched if its loader is shared, as for built-in and zipped modules.
+    """
     if sys.modules.get(name) is not None:
         patch(sys.modules[name])
     else:

@@ -1,8 +1,9 @@
 """Portable wrappers for Linux system calls. The linter bans the equivalents in ``os`` and ``signal``.
 
 uv and conda build Python on old systems, so ``os`` may lack calls that the running kernel supports. In that
-case, the wrappers call libc through ctypes. If the kernel lacks pidfds or a sandbox blocks them, the
-``polled_pidfd`` module emulates them with pipes. Each lint suppression below marks the one permitted use.
+case, the wrappers call libc through ctypes, or use plain reads and writes. If the kernel lacks pidfds or a
+sandbox blocks them, the ``polled_pidfd`` module emulates them with pipes. Each lint suppression below marks
+the one permitted use.
 """
 
 from __future__ import annotations
@@ -168,7 +169,7 @@ def _probe_pidfd_support() -> OSError | None:
         finally:
             os.close(pidfd)
     except OSError as error:
-        if error.errno in _OUT_OF_RESOURCES:
+        if error.errno in _OUT_OF_RESOURCES:  # transient, so it must not be cached as a lack of support
             raise
         return error.with_traceback(None)
     return None

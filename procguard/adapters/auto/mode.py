@@ -218,7 +218,7 @@ class ModeChoice:
                 unused,
             )
             sys.stdout.flush()
-            os._exit(USAGE)
+            os._exit(USAGE)  # in an ``atexit`` handler, ``sys.exit`` cannot change the exit code
 
 
 def _was_one_world(location: Location) -> bool | None:

@@ -3,6 +3,10 @@
 The ring is rebuilt for each *quorum*, the set of replicas that currently train together. The design favors
 abortability over speed: ``abort`` immediately unblocks ``configure`` and ``RingWork.wait``, and an aborted
 ``allreduce`` never writes to the caller's buffers.
+
+The base class ``FencedGroup`` tracks the current quorum and implements ``abort``, and an ``IoThread`` runs
+the sockets. The Gloo and NCCL groups (``torch.groups.group``) also use a ring, to ``announce`` their
+collectives.
 """
 
 from __future__ import annotations

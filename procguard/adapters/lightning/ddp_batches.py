@@ -52,6 +52,7 @@ class DDPBatches(WholeSteps):
         elif self._is_batched:
             self._seed = None
         elif seed is not None and isinstance(self.sampler, (RandomSampler, SequentialSampler)):
+            # Lightning's sampler shuffles the training data even if the script's loader does not.
             self.sampler = range(len(loader.dataset))
         self._items_per_rank = _divide(len(self.sampler), ranks, drops_samples)
         batches = _divide(self._items_per_rank, self.batch_size, self._drops_batch)

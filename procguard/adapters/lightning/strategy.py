@@ -11,6 +11,9 @@ Lightning's loops, schedulers and loggers count only committed steps. During ``T
 
 One replica writes Lightning's own checkpoints. The others keep each write pending until the next commit, so
 that ``_writer.flush`` can run it if the writer has failed.
+
+The base class in ``ranks`` connects the ranks of one replica. Its ``_set_replica_index`` sets Lightning's
+global rank, which decides whether this replica logs and writes files.
 """
 
 from __future__ import annotations

@@ -203,6 +203,7 @@ class RankMember:
             world_size=group.world_size,
             address=group.address,
             shrink_only=request.shrink_only,
+            # A nonzero count requests a new quorum ID, which aborted process groups need to reconnect.
             commit_failures=request.commit_failures + current_round.broken_quorums,
             data=encode_member_data(group.store_address),
             ranks=(Rank(request.handle, request.checkpoint_metadata),),
@@ -213,7 +214,7 @@ class RankMember:
         )
         self._rounds.mark_quorum_formed()
         if last is None or quorum is not last.quorum:
-            check_restart(quorum)
+            check_restart(quorum)  # warns of a rollback, and raises if the job has already ended
         return quorum
 
     def vote(self, step: int, commits: bool, timeout_s: float) -> bool:

@@ -1,7 +1,7 @@
 """The base class and helpers of ``ProcGuardTrainer`` that use private APIs of Transformers' ``Trainer``.
 
-``ProcGuardTrainer`` sets the attributes that ``BaseTrainer`` declares. ``_manager`` is None outside
-``train()``.
+``ProcGuardTrainer`` sets the attributes that ``BaseTrainer`` declares, and defines ``on_prepared``.
+``_manager`` is None outside ``train()``.
 
 Trainer runs all steps as one long epoch, and ``_epochs`` emits the real epoch events. ``_writer`` lets one
 elected replica write each checkpoint. ``_totals`` has the whole job's loss and work, and ``_held`` the
@@ -152,6 +152,7 @@ class BaseTrainer(Trainer):
         return prepared
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
+        # The loaded state may be that of a training that has finished or stopped early.
         if self._manager is not None and (self._epochs.is_at_limit or self._has_stopped_early):
             return
         # On resume, Trainer iterates over its loader to skip batches. Pass an empty loader, because the real

@@ -2,6 +2,9 @@
 
 It communicates with its agent through files. It writes ``port`` once it is ready, waits for the address of
 rank 0 in ``start``, and writes ``status``. The timeout therefore does not include either side's startup.
+
+``pairs`` runs it to find a bad network link. The status "failed" counts against the link, and "unknown"
+counts against no node.
 """
 
 from __future__ import annotations

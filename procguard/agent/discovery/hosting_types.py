@@ -73,7 +73,8 @@ class AccessLease:
 class StartLighthouse:
     """Replace this node's lighthouse. If ``after_epoch`` is not 0, it succeeds one with that epoch.
 
-    If storage errors delayed it, ``problem`` is the last one, and ``delay_s`` the time since the first.
+    An *epoch* is a number that rises with each start of a lighthouse. If storage errors delayed the start,
+    ``problem`` is the last one, and ``delay_s`` the time since the first.
     """
 
     after_epoch: int

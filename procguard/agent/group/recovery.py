@@ -89,6 +89,7 @@ class Recovery:
 
     def workers_stopping(self) -> None:
         """Blame the attempt's end on a lack of memory, if an OOM kill has just preceded it."""
+        # The policy responds by freeing the snapshot buffers, which cannot help a job that has none.
         if time.monotonic() - self._oom_kill_at < OOM_DELAY_S and self._snapshots.is_in_use:
             self._report = self._report._replace(ran_out_of_memory=True)
 

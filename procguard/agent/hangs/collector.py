@@ -58,6 +58,7 @@ class Collector:
     ) -> None:
         self.round = round_
         self.broken_links: BrokenLinks | None = None
+        """Set by ``Investigator`` if nodes cannot reach each other."""
         self._hook = hook
         self._exchange_values = exchange_values if len(round_.nodes) > 1 else None
         self._empty_states = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}

@@ -1,6 +1,7 @@
 """Finds the node on which a failure began. Does no I/O.
 
 The first failure that reaches the rendezvous may be a peer's lost connection, so only the diagnosis counts.
+The lighthouse may replace the origin with a spare, so ambiguous evidence must blame no node.
 """
 
 from __future__ import annotations

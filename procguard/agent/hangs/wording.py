@@ -1,4 +1,9 @@
-"""Formats the message that tells the user which ranks caused a hang or failure (the culprits). No I/O."""
+"""Formats the message that tells the user which ranks caused a hang or failure (the culprits). No I/O.
+
+A rank's *helpers* are its other threads and child processes, such as a loader's workers. Its *blocker* is the
+helper for which its main thread waits. That stack is preferred, because the main thread's shows only the
+wait.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +89,7 @@ def join_truncated(texts: Sequence[str], separator: str = "; ") -> str:
 
 
 def grouped_stacks(states: Iterable[RankState], culprits: Sequence[int] = ()) -> str:
-    """Format each distinct stack once: those of the culprits first, then the rest, rarest first."""
+    """Format distinct stacks: the relevant helpers', the culprits', and then the rest, rarest first."""
     states = list(states)
     ranks: dict[Stack, list[int]] = {}
     for state in states:

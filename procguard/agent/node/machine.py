@@ -203,6 +203,7 @@ class NodeMachine:
         self._news = _JobNews()
         self._has_logged_unjoined = False
         self._prepared_nothing = False
+        # ``NodeLoop`` sets the next four public attributes.
         self.has_forwarded_signal = False
         """Whether the workers were sent a signal such as SIGUSR1, with which a scheduler may stop them."""
         self.hosts_lighthouse = False
@@ -299,7 +300,10 @@ class NodeMachine:
 
     @property
     def held_step(self) -> int:
-        """The newest step of a running replica whose whole state is on this node."""
+        """The newest step of a running replica whose whole state is on this node.
+
+        The lighthouse considers it when it assigns node ranks.
+        """
         running = [group.status.step or 0 for group in self._groups.values() if group.state is _State.RUNNING]
         return max(running, default=0) if self._plan.max_nodes <= self._plan.replicas else 0
 

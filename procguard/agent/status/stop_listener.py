@@ -59,7 +59,7 @@ class StopListener:
         if not (self.request or self._closed.is_set()):
             self.request = request
             self._on_request()
-        storage.delete(self._file)
+        storage.delete(self._file)  # acknowledges the request
 
 
 def terminate_launcher() -> bool:

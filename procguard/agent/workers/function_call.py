@@ -78,7 +78,10 @@ class FunctionCall:
 
 
 def run(directory: str, local_rank: int) -> None:
-    """The entry point of the worker process."""
+    """The entry point of the worker process.
+
+    ``record`` writes an exception to the worker's error file, from which the launcher reports it.
+    """
     function, arguments = record(pickle.loads)(Path(directory, f"call_{local_rank}").read_bytes())
     try:
         result = record(function)(*arguments)

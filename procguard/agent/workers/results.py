@@ -3,6 +3,9 @@
 The earliest failure is the root cause, unless the job-wide ``Diagnosis`` blames another rank. Failures are
 ordered by when each worker wrote its error file, or by exit time if it wrote none. Exit order alone is
 unreliable, because the worker that raised first may exit last.
+
+``GroupLoop`` applies the diagnosis: it sets ``is_secondary`` on the failures of the ranks that are not
+blamed.
 """
 
 from __future__ import annotations
@@ -171,6 +174,7 @@ class RoundState:
             traceback=error.traceback if error else "",
             stderr_file=str(files.stderr) if _is_nonempty(files.stderr) else "",
             hostname=self.hostname,
+            # After an expired timer, the worker gets the signal that it has chosen, so its exit code counts.
             ended_by_agent=by_agent or bool(end.hang_reason and not end.timer_expired),
             error_file_data=error.content if error else {},
         )

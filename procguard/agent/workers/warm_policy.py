@@ -4,7 +4,8 @@ The *standby* is a process that imports the script's packages in advance. An att
 are forked from the standby, and *cold* otherwise.
 
 A warm attempt is *on trial* until its first step. If it fails or hangs by then, the standby may be the cause,
-so the job retries it with new processes. The recovery policy decides which attempts are cold.
+so the job retries it with new processes. The trial also covers workers that exit later because they have
+found a ``difference``. The recovery policy decides which attempts are cold.
 """
 
 from __future__ import annotations

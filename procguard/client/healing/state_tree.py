@@ -51,6 +51,7 @@ def matches_any_key(path: str, names: Collection[str]) -> bool:
 def find_reassigned_scalar(before: Any, after: Any, ignored: Collection[str]) -> str | None:
     """Return the path of the first number or string that was reassigned between two snapshots, or None.
 
+    Loading a peer's state would overwrite such a value, so the replica postpones that to the next step.
     Floats are compared by identity. A recomputed learning rate therefore counts as reassigned even if its
     value is unchanged.
     """

@@ -126,7 +126,8 @@ class LighthouseClient:
     def set_request_count(self, number: int) -> None:
         """Record how many quorum requests this rank has made. The count is reported on each rejoin.
 
-        In a multi-rank group, quorum requests go through rank 0, so this client cannot count them itself.
+        The lighthouse uses it to tell a restarted rank from one that has trained. In a multi-rank group,
+        quorum requests go through rank 0, so this client cannot count them itself.
         """
         if self._requests.hello.rounds < REPORTED_REQUEST_COUNT_MAX:
             self._requests.hello = self._requests.hello._replace(rounds=number)
@@ -224,7 +225,8 @@ class LighthouseClient:
     ) -> str:
         """Look up this replica's group server, which runs on rank 0 and coordinates the replica's ranks.
 
-        Returns the server's address, or "" on a timeout. If the replica was evicted, it rejoins first.
+        Returns the server's address, or "" on a timeout or if the group is already known to be lost. If the
+        replica was evicted, it rejoins first.
 
         Raises:
             ReplicaGroupLost: the replica cannot rejoin, because other processes have taken its ID.

@@ -59,7 +59,7 @@ class StandaloneRendezvous:
         return CancelCause()
 
     def on_canceled(self, callback: Callable[[], None]) -> None:
-        """Ignore the callback, because rounds are never canceled."""
+        """Ignore the callback, because no other node can cancel a round."""
 
     def workers_failed(self, text: str, kind: CancelKind) -> bool:
         """Count a worker failure, and return whether a restart is allowed."""

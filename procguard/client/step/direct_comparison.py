@@ -1,7 +1,8 @@
 """Compares state checksums among the members of a standing quorum, without the lighthouse.
 
-With ``check_state_every=100``, the replicas compare their states before step 100. They could send the
-checksums in a quorum request, but a request gives up the standing quorum, and so pauses training during a
+A *standing quorum* is a set of replicas that keep training together without a request to the lighthouse in
+each step. With ``check_state_every=100``, the replicas compare their states before step 100. They could send
+the checksums in a quorum request, but a request gives up the standing quorum, and so pauses training during a
 lighthouse outage. ``Formation`` therefore calls ``confirms`` first, on the quorum thread. It requests a new
 quorum only if that returns False. That quorum determines which replica has diverged, and whether it heals.
 """

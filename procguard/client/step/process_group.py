@@ -107,6 +107,8 @@ class ProcessGroup(ABC):
     def confirm(self, step: int) -> Work | None:
         """Start a barrier that must succeed before ``step`` commits, or return None to skip it.
 
+        Without it, a replica that has run fewer collectives than its peers could commit alone.
+
         Called only if ``confirms_steps`` is True and every replica's backend sets ``checks_steps``.
         """
         return None

@@ -245,7 +245,11 @@ class TrainState:
                 _log.info("The state %r will be loaded before the first step: %r", key, error)
 
     def reload(self) -> bool:
-        """Load the cached peer state again, or return False if there is none. Raises like ``load``."""
+        """Load the cached peer state again, or return False if there is none. Raises like ``load``.
+
+        A joining replica loads a peer's state before its first step. This undoes what the script has done to
+        that state in the meantime.
+        """
         if self._cached_peer_state is not None:
             self._pending_parts = set()
             self.load(_copy_containers(self._cached_peer_state))

@@ -68,6 +68,7 @@ def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapt
         )
     missing = sorted(found.__abstractmethods__)
     base = CommunicationAdapter
+    # The defaults of these two methods call each other, so a subclass must override one of them.
     if found.send_command is base.send_command and found.request is base.request:
         missing.insert(0, "send_command")
     if missing:

@@ -112,7 +112,10 @@ class StartQueue:
         self._added.update(worker_ids)
 
     def take_added(self) -> set[str]:
-        """Return the workers that were queued since the last call and are still waiting."""
+        """Return the workers that were queued since the last call and are still waiting.
+
+        ``FailureHandler`` uses this to let a command wait for the starts that it has caused.
+        """
         added, self._added = self._added, set()
         return added & self._pending.keys()
 

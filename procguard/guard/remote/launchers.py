@@ -305,7 +305,7 @@ class Launchers:
             log = self._log_copy(worker_id, stream)
         return log.read(offset, bytes_max)
 
-    # --- internals; these require the lock
+    # --- internals; ``_locked_session`` takes the lock, and the others require it
 
     @contextmanager
     def _locked_session(self, worker_id: str, launcher_id: str | None = None) -> Iterator[RemoteSession]:

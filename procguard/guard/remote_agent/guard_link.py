@@ -151,6 +151,7 @@ class GuardLink:
         )
 
     def _error_for_status(self, status: int, answer: bytes) -> Exception:
+        # Without the guard's own error text, the status may come from a proxy or an unrelated server.
         text = _error_message(answer)
         if text and status == 410:
             return NotRegistered(text)

@@ -1,9 +1,9 @@
 """Finds replicas (*members*) that are slow or compute non-finite gradients. Does no I/O.
 
-Neither fault makes a step fail, so a standing quorum would keep such a member indefinitely. ``HealthMonitor``
-therefore calls ``mark_outliers`` twice per second. If B's gradients were NaN for three steps in a row, that
-sets B's ``pending_blame``, which ends the standing quorum. Before the next one forms, ``review`` quarantines
-B, or makes it heal if the job cannot spare it.
+Neither fault makes a step fail, so a *standing quorum* (one that the replicas reuse in every step) would keep
+such a member indefinitely. ``HealthMonitor`` therefore calls ``mark_outliers`` twice per second. If B's
+gradients were NaN for three steps in a row, that sets B's ``pending_blame``, which ends the standing quorum.
+Before the next one forms, ``review`` quarantines B, or makes it heal if the job cannot spare it.
 """
 
 from __future__ import annotations

@@ -9,8 +9,9 @@ A *departure* records why a replica group left the job, and at which step. For e
    ``has_returned``. The new processes have another ``attempt`` ID, and only redo the save.
 4. A's launcher reports exit code 0, which is ``DONE`` (``report``). The job has *succeeded*.
 
-The lighthouse keeps the authoritative record. Each launcher falls back to its own copy while the lighthouse
-is unreachable.
+The *main process* is the rank that saves the final model, so its exit code decides whether a finished job has
+succeeded. The lighthouse keeps the authoritative record. Each launcher falls back to its own copy while the
+lighthouse is unreachable.
 """
 
 from __future__ import annotations

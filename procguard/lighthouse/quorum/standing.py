@@ -68,7 +68,7 @@ class StandingQuorum:
         is_over: no further step can complete, because a member has exited or requested a new quorum.
         is_departure_published: the members have been notified that one of them failed or left.
         is_unreachable: all members went silent at the same time. The lighthouse itself may be cut off, so no
-            member is marked as failed yet.
+            member is marked as failed yet. ``lighthouse.leases`` sets and clears this.
         regroup: the last ``Regroup`` broadcast for this quorum.
     """
 

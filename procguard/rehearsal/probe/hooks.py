@@ -2,6 +2,10 @@
 
 The *probe* is the code with which ``--rehearse`` records a worker's optimizer updates and injects faults. In
 a run without faults, which is the reference, it also turns off ProcGuard's saving.
+
+The reference thus shows how the script trains without ProcGuard. ``Tracer`` records and injects, ``Passes``
+notes batches and epochs, and ``Fence`` rejects writes to the real job's checkpoint directory.
+``SnapshotSteering`` places a snapshot before each kill, because a short run takes too few.
 """
 
 from __future__ import annotations

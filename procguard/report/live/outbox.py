@@ -6,6 +6,9 @@ has posted it.
 
 There is one exception. If a node loses its network, the job fails, and so does the post about that failure. A
 failed post that was queued while the job was down is therefore *postponed*, and becomes new again afterward.
+
+``Publisher`` calls ``renew_postponed`` once the outage has passed, and ``mark_done`` for the other nodes'
+posts. It mutes posts if a lighthouse of an earlier release may send them to the same URL.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ class AlertOutbox:
 
     def __init__(self, url: str) -> None:
         self.queued: dict[str, None] = {}
-        """The keys that this node has ever queued, as an ordered set."""
+        """The keys that this node has queued, as an ordered set. Only ``renew_postponed`` removes any."""
         self.done: dict[str, None] = {}
         self._queued_while_down: set[str] = set()
         self._postponed: set[str] = set()

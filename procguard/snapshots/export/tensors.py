@@ -1,4 +1,8 @@
-"""Assembles whole tensors, in row-major order, from the chunks that the ranks have written."""
+"""Assembles whole tensors, in row-major order, from the chunks that the ranks have written.
+
+A *chunk* is normally a rectangular slice of one tensor. An *engine*, such as DeepSpeed, instead shards one
+flat buffer that holds many tensors. A *mask* comes from ``torch.nn.utils.prune``.
+"""
 
 from __future__ import annotations
 

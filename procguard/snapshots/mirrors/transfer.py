@@ -1,6 +1,7 @@
 """The TCP protocol with which one node's snapshot server sends *mirrors* (copies of snapshots) to another's.
 
-A connection begins with the listening server's token and a ``Hello``. All messages are length-prefixed JSON.
+The connecting side first sends the listening server's token, as a password, and a ``Hello``. The token, the
+data and the index are sent unframed, and the other messages as length-prefixed JSON.
 
     copy:   Offer ->, <- Reply, data and index ->, CRC-32 ->, <- Reply      repeated for each snapshot
     watch:  <- Heartbeat                                                    repeated every second

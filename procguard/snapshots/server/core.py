@@ -158,7 +158,10 @@ class SnapshotServer:
         return self._writer.is_saving
 
     def measure_memory(self, pids: Callable[[], Collection[int]]) -> None:
-        """Call whenever workers start. Another thread calls ``pids`` to get the running workers."""
+        """Measure the workers' peak memory, for which snapshots must leave room.
+
+        Call whenever workers start. Another thread calls ``pids`` to get the running workers.
+        """
         self._peaks = self._peaks or MemoryPeaks(pids, lambda: self._socket_path)
         self._peaks.expect_growth()
 
@@ -199,7 +202,7 @@ class SnapshotServer:
         """Write the newest snapshot to disk unless it is already there, and free the memory."""
         if self._peaks is not None:
             self._peaks.close()
-        if self._writer.close():
+        if self._writer.close():  # otherwise, a stalled write may still read the slots
             self._store.close()
         with suppress(OSError):
             self._socket_resources.close()

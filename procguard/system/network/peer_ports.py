@@ -41,7 +41,10 @@ def bind_address(advertised: str | None) -> str:
 
 
 def listen(address: str, port: int, backlog: int, preferred: int = 0) -> socket.socket:
-    """Listen on one of the ``candidate_ports``, trying ``preferred`` first. Raises ``UsageError``."""
+    """Listen on one of the ``candidate_ports``, trying ``preferred`` first. Raises ``UsageError``.
+
+    ``preferred`` lets a caller keep its port when it listens again on another address.
+    """
     ports = candidate_ports(port)
     for candidate in [preferred, *ports] if preferred else ports:
         try:

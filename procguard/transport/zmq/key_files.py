@@ -13,6 +13,9 @@ The lighthouse needs ``lighthouse.key`` and ``allowed``. A client needs only its
 The allow-list must not be writable by other users, and key files must not be accessible to them at all. As an
 exception, a root-owned key file may be group-readable, which is how Kubernetes provides secrets to non-root
 processes. Error messages never include secrets.
+
+A launcher that hosts its own lighthouse keeps a *job key* in the checkpoint directory instead. All who can
+write there may read that file, so its permissions are not checked.
 """
 
 from __future__ import annotations
@@ -224,7 +227,7 @@ def find_member(path: Path, name: str) -> Path:
 def find_interactive_key(path: Path) -> Path:
     """Choose the key file for a command-line tool.
 
-    If ``path`` is a directory, use its operator key, or any member key if there is none. Raises
+    If ``path`` is a directory, use its operator key, or else any member key, or else its job key. Raises
     ``ConfigError`` if it holds several operator keys.
     """
     # An inaccessible path is treated as a file, so that reading it reports the error.

@@ -39,7 +39,7 @@ class Buffer:
         self.views: dict[str, torch.Tensor] = {}
         """The views by tensor key. Tied tensors share their memory, and have only one entry."""
         self.holds: dict[str, str] = {}
-        """The content IDs of the views that hold frozen parameters. See ``FrozenParameters``."""
+        """The content IDs of the views that hold frozen parameters. ``saving.copying`` sets them."""
         self._places: dict[str, Chunk] = {}
         self._whole: torch.Tensor | None = None
         self._wants_pinning = False
@@ -109,8 +109,9 @@ class Buffer:
 class Copy:
     """Pending copies from ``sources`` to ``targets``. Any thread can call ``run`` to perform them.
 
-    A CUDA copy waits for the work that was queued on the current stream when this object was created. The
-    sources must not change until ``run`` returns.
+    A CUDA copy runs on a side stream, so that it overlaps with training. It waits for the work that was
+    queued on the current stream when this object was created. The sources must not change until ``run``
+    returns.
     """
 
     def __init__(self, targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:

@@ -2,6 +2,8 @@
 
 If ``procguard-run`` started the process, the memory belongs to its snapshot server and survives a restart.
 Otherwise, the process allocates one buffer, which it uses only to write checkpoints in the background.
+
+A *mirror* is a copy of a node's snapshot in another node's memory, which survives the loss of the first.
 """
 
 from __future__ import annotations

@@ -81,6 +81,7 @@ class ScriptSettings:
     def load(self, encoded: str | None, *, is_same_rank: bool, logs: bool) -> None:
         """Take the entry of the loaded checkpoint, which is None if an earlier release wrote it."""
         saved = json.loads(encoded or "{}")
+        # Scripts often seed each rank differently, so another rank's seed does not show an edit.
         may_differ = () if is_same_rank else (TORCH_SEED, DATA_SEED)
         self._saved = {name: value for name, value in saved.items() if name not in may_differ}
         self._logs = logs
@@ -130,6 +131,7 @@ def _model_settings(model: nn.Module) -> dict[str, Any]:
 def _optimizer_settings(name: str, optimizer: Any) -> dict[str, Any]:
     found = {}
     for index, group in enumerate(optimizer.param_groups):
+        # A scheduler changes ``lr``, and keeps the script's value as ``initial_lr``.
         values = group | ({"lr": group["initial_lr"]} if "initial_lr" in group else {})
         for key in values:
             if key not in _NOT_SETTINGS:

@@ -8,6 +8,8 @@ the operation, and calls ``on_complete`` with its error or None. The CUDA event 
 computation of the inputs, and ``done`` follows the all-reduce. A payload's ``flats`` are its flattened
 tensors. ``waiting`` marks time as spent waiting for peers, and ``interpreter_exit.delay`` keeps Python from
 shutting down during a call.
+
+The process group in ``group`` creates the backend and calls ``connect``, on a background thread of its own.
 """
 
 from __future__ import annotations

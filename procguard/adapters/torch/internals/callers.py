@@ -2,6 +2,10 @@
 
 The *script* is any code outside ProcGuard. Some of these functions count frames, so wrapping one in a helper
 changes its result.
+
+With replicas, ProcGuard must infer what the script does not pass to it: its ``GradScaler``, whether it loops
+over a loader or only peeks at a batch, and how it counts its epochs (``replicas.loop``).
+``first_caller_outside`` locates a script's own collective for a warning.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 At the end of a backward pass, DDP makes the stream wait for its all-reduces. One event on each side of that
 wait measures it without the communication that overlaps with computation. Events are read once they are
 complete, so the host never waits.
+
+In a job without replicas, ``one_world.session`` creates a ``DeviceWaits`` and calls ``step_ended``.
 """
 
 from __future__ import annotations
@@ -74,7 +76,8 @@ class DeviceWaits:
         if self._is_measuring or internals.current_backward() < 0 or torch.cuda.is_current_stream_capturing():
             return
         self._is_measuring = True
-        # Callbacks run in order, and DDP queues its wait only once it has all gradients.
+        # Callbacks run in order, and DDP queues its wait only once it has all gradients. So this callback
+        # precedes that wait, and the one that it queues in turn follows the wait.
         internals.queue_backward_callback(self._before_wait)
 
     @internals.outside_of_dynamo

@@ -44,13 +44,17 @@ def is_training(
 
 
 def follow(train: Method, trainer: Any, training: Training | None, *args: Any, **kwargs: Any) -> Any:
-    """Call ``Trainer.train``. With ``auto_find_batch_size``, it may start its loop several times."""
+    """Call ``Trainer.train``. With ``auto_find_batch_size``, it may start its loop several times.
+
+    ``training`` is None if this call is not saved. In either case, ``offering`` sets ``trainer.manager`` to a
+    stand-in, so that callbacks that were written for replicas still work.
+    """
 
     def run_loop(original: Method, *args: Any, **kwargs: Any) -> Any:
         with ExitStack() as patches:
             assert training is not None
             settings = TrainerScriptSettings(TRANSFORMERS_TERMS, trainer.args.world_size, model)
-            loop_class(trainer, training, manager, patches, settings)
+            loop_class(trainer, training, manager, patches, settings)  # its constructor wraps the methods
             return original(*args, **kwargs)
 
     manager = OneWorldManager(lambda: trainer.state.global_step, has_checkpoints=training is not None)
@@ -75,7 +79,8 @@ def _loop_class(trainer: Any) -> type[Loop]:
 def _unless_incomplete(path: Any, output_dir: str) -> Any:
     """Return ``resume_from_checkpoint``, or None if it names a half-written checkpoint of this Trainer.
 
-    A failure while the Trainer saves leaves a directory that scripts take for their last checkpoint.
+    A failure while the Trainer saves leaves a directory that scripts take for their last checkpoint. The
+    Trainer writes ``trainer_state.json`` last.
     """
     found = path
     if path is True and os.path.isdir(output_dir):

@@ -89,6 +89,7 @@ class _Wrapper:
     @property
     def _depends_on_order(self) -> bool:
         ddp = self.ddp
+        # With ``find_unused_parameters``, DDP sorts its buckets only if the graph is static.
         is_sorted = internals.has_reducer(ddp) and (ddp.static_graph or not ddp.find_unused_parameters)
         return is_sorted and (ddp.process_group.size() > 2 or bool(internals.hook_states(ddp)))
 
@@ -130,6 +131,7 @@ class _Wrapper:
         ddp.require_forward_param_sync = saved["broadcasts_buffers"]
         counts = [int(index) for index in saved["arrivals"].split()]
         indices = [int(index) for index in saved["order"].split()]
+        # ``has_trained`` means that DDP has already sorted its buckets or recorded its static graph.
         # ``counts`` is saved only with ``static_graph``. A mismatch means that the record does not apply.
         if not self._depends_on_order or internals.has_trained(ddp) or bool(counts) != ddp.static_graph:
             return

@@ -17,7 +17,11 @@ pruned_names = internals.pruned_names
 
 
 def prune_like(model: nn.Module, saved: Collection[str], saved_name: Callable[[str], str]) -> None:
-    """Prune exactly the parameters that are pruned in a state dict with the keys ``saved``."""
+    """Prune exactly the parameters that are pruned in a state dict with the keys ``saved``.
+
+    ``ModelState.materialize`` calls this before it loads the values, so masks of ones suffice. ``saved_name``
+    maps a parameter's name to its key in ``saved``.
+    """
     places = {key: place for place, key in enumerate(saved)}
     for prefix, module in model.named_modules():
         path = f"{prefix}." if prefix else ""

@@ -1,4 +1,9 @@
-"""Undoes what a script's hook does to the training state, when only ProcGuard has called that hook."""
+"""Undoes what a script's hook does to the training state, when only ProcGuard has called that hook.
+
+Snapshots and resumes call Lightning hooks, such as ``on_save_checkpoint``, at times when a plain run would
+not. ``lightning_hooks`` and ``lightning_state`` take these backups first, so that the result of training
+stays the same.
+"""
 
 from __future__ import annotations
 

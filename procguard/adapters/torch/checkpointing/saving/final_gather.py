@@ -2,6 +2,9 @@
 
 A collective cannot be abandoned, and needs a process group that the script may have destroyed. This exchange
 uses the job's store instead. One atomic write decides the outcome, so it is the same on all ranks.
+
+``live_state`` uses it to compare the ranks' tensors for the final snapshot. After None, it relies on the
+previous comparison.
 """
 
 from __future__ import annotations

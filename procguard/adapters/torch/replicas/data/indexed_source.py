@@ -3,6 +3,8 @@
 ``ElasticLoader`` requests batches by position, which a ``DataLoader`` cannot do. So a copy of the user's
 loader gets ``ReadAhead`` as its batch sampler, which predicts the next positions. After a wrong prediction,
 the source redirects it, and reads until the wanted batch arrives.
+
+With ``seed_batches``, the random augmentations of a batch do not depend on which rank or worker loads it.
 """
 
 from __future__ import annotations

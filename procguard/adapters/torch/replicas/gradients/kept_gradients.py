@@ -1,4 +1,8 @@
-"""Lets ``global_batch_size`` accumulate in Accelerate scripts that call ``zero_grad()`` after every batch."""
+"""Lets ``global_batch_size`` accumulate in Accelerate scripts that call ``zero_grad()`` after every batch.
+
+The script does not know that a step has several batches. ProcGuard's ``Accelerator.backward`` therefore keeps
+the gradients after each batch but the last, and restores them before the next backward pass.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ class KeptGradients:
     def restore(self) -> None:
         """Restore the gradients that the loop set to None. Raises if it zeroed them in place instead."""
         for parameter, gradient, version in self._kept:
+            # A reference is not a copy, so zeroing in place has destroyed the earlier batches' gradients.
             if internals.version_of(gradient) != version and not gradient.any():
                 raise UsageError(
                     "the gradients were zeroed between the batches of one step, which global_batch_size "

@@ -8,10 +8,10 @@
 3. ``finish`` sends the rest, with zeros for missing gradients, and waits. It then reads the *extras*, a few
    numbers at the end of each bucket that were summed along with the gradients.
 
-Meanwhile, ``FiniteCheck`` looks for NaN. Suppose that one replica of three has some. It normally finds out
-after buckets have been sent, so the step is discarded. The retry checks ``BEFORE_FIRST_BUCKET``. That replica
-is then *excluded*: it sends zeros, and a flag in the extras, from which all replicas know to multiply the sum
-by 3/2.
+Meanwhile, ``FiniteCheck`` looks for NaN. Suppose that one replica of three has some, and that
+``on_nonfinite`` is "exclude", as it is by default in ``prepare``. It normally finds out after buckets have
+been sent, so the step is discarded. The retry checks ``BEFORE_FIRST_BUCKET``. That replica is then
+*excluded*: it sends zeros, and a flag in the extras, from which all replicas know to multiply the sum by 3/2.
 
 In this module, ``number`` is a bucket's index, and ``index`` is a parameter's index within its bucket. The
 *statistics* are the running means and variances of batch norm, which are averaged too.

@@ -234,6 +234,7 @@ class Position:
             return (Effect.ABSTAIN,)
         if current.is_overtaken and role is Role.PARTICIPANT:
             return self._on_overtaken_participant(current, epoch)
+        # The script has passes left only because it has missed epochs, and must not train beyond its peers.
         if self.may_be_surplus(current) and self.peer_has_finished(step):
             return (Effect.ABANDON,)
         return ()

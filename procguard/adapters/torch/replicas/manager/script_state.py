@@ -16,4 +16,5 @@ def with_plain_values(load: Callable[[Any], Any], save: Callable[[], Any]) -> St
     """Wrap a script's state functions. Anything else is returned unchanged, for the caller to reject."""
     if not (callable(load) and callable(save)):
         return StateFns(load, save)
+    # ``from_plain`` calls ``save`` if it needs the script's live objects to rebuild the saved ones.
     return StateFns(lambda state: load(from_plain(state, save)), lambda: to_plain(save()))

@@ -52,7 +52,10 @@ def _suspect_source(current: Round) -> str:
 
 
 class Verifier:
-    """The checks of ``TrainingManager.verify_heals``. ``covers`` selects the key paths to compare."""
+    """The checks of ``TrainingManager.verify_heals``. ``covers`` selects the key paths to compare.
+
+    ``essential`` lists the paths that must not differ, such as the weights. Any other difference is harmless.
+    """
 
     def __init__(
         self,
@@ -84,7 +87,8 @@ class Verifier:
     ) -> None:
         """Compare the replicas' weights, once per step, and raise ``ReplicasDiverged`` if they differ.
 
-        ``current`` is the last round, or None if there is nothing to compare.
+        ``current`` is the last round, or None if there is nothing to compare. If this replica differs from
+        the majority, ``on_outvoted`` keeps its state from being saved or resumed.
         """
         step = self._state.progress.step
         if self._error:
@@ -139,7 +143,7 @@ class Verifier:
         step = self._state.progress.step
         found = compare(self._state.parts(), peers, self._essential, self._covers, max(1, step - healed_at))
         text = f"Replica {self._manager.replica_id()} differs from its peer after step {step}"
-        if found.peer_nonfinite:
+        if found.peer_nonfinite:  # a heal would overwrite finite values with the peer's
             keys = format_keys(found.peer_nonfinite)
             _log.warning("%s, which has NaN or infinite values in %s", text, keys)
         elif found.errors:

@@ -2,6 +2,9 @@
 
 The loader's class gets an ``__iter__`` that looks up a handler by the object's ID. Other instances, forked
 workers and calls from inside a tracked fetch get the original method. ``ScriptLoaders`` sets the handlers.
+
+In a *tracked fetch*, ProcGuard itself is iterating over the loader on the script's behalf, and must not be
+sent back to its own handler.
 """
 
 from __future__ import annotations

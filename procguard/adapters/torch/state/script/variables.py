@@ -61,7 +61,10 @@ def generators_in(values: Iterable[Any]) -> list[Any]:
 
 
 def scalars_in(values: Iterable[Any]) -> list[dict[str, Any]]:
-    """Return the numbers, flags and strings of each dictionary and namespace, for ``assign_scalars``."""
+    """Return the numbers, flags and strings of each dictionary and namespace, for ``assign_scalars``.
+
+    ``epochs.top`` records them when an epoch begins, so that a resume can repeat that epoch's first lines.
+    """
     return [
         {key: item for key, item in content.items() if type(key) is str and type(item) in SCALARS}
         for content in _dictionaries_in(values)

@@ -3,6 +3,9 @@
 At the start of an epoch, it is unknown which attributes will change, so ``read_all`` copies all of them. If
 only ``dataset.calls`` has changed by the next snapshot, ``stored`` keeps only that attribute of the copy. A
 restarted script has the other values anyway.
+
+``LoaderTracker`` makes these calls. A *bookmark* is an ``IterableDataset``'s own state after some batch, and
+includes such a copy.
 """
 
 from __future__ import annotations
@@ -42,6 +45,9 @@ class LoaderStates:
         return None if bookmark is None else {**bookmark, "random": self.stored(bookmark["random"])}
 
     def restore(self, state: RandomState, *, iterated: bool) -> None:
-        """Return to ``state``. Streams and samplers get a ``load_state_dict`` call only with ``iterated``."""
+        """Return to ``state``. Streams and samplers get a ``load_state_dict`` call only with ``iterated``.
+
+        A resume advances them by repeating the epoch, so a position that is loaded before that counts twice.
+        """
         self._attributes.apply(state["attributes"], iterated=iterated)
         self._rng.restore(state["rng"])
