@@ -192,7 +192,7 @@ def _serve(config: LighthouseConfig, owner: str, launch: str, job_public_key: st
             alert = stack.enter_context(contextlib.closing(Webhook(config.webhook_url))).send
         service = Service(core, transport, state.persist if state else lambda epoch: None, alert=alert)
         with _stop_signals(transport.wake, is_embedded=bool(owner)) as received:
-            _log_startup(config, transport, epoch)
+            _log_startup(config, transport, epoch, has_job_key=bool(job_public_key))
             directory = state.path.parent if state else None
             with page_process(config, transport.port, directory):
                 service.run(stop=lambda: bool(received))
@@ -274,7 +274,9 @@ def _stop_signals(wake: Callable[[], None], *, is_embedded: bool) -> Iterator[li
     yield received
 
 
-def _log_startup(config: LighthouseConfig, transport: ZmqLighthouseTransport, epoch: int) -> None:
+def _log_startup(
+    config: LighthouseConfig, transport: ZmqLighthouseTransport, epoch: int, *, has_job_key: bool
+) -> None:
     is_wildcard = ipaddress.ip_address(config.bind).is_unspecified
     address = Address(socket.gethostname() if is_wildcard else config.bind, transport.port)
     fields = {"address": str(address), "port": transport.port, "notice_port": transport.notice_port}
@@ -291,7 +293,7 @@ def _log_startup(config: LighthouseConfig, transport: ZmqLighthouseTransport, ep
             "Authentication is enabled: each trainer needs PROCGUARD_KEYS=NAME.key, from %s/members",
             config.keys,
         )
-    elif not ipaddress.ip_address(config.bind).is_loopback:
+    elif not has_job_key and not ipaddress.ip_address(config.bind).is_loopback:
         logger.warning(
             "Insecure: authentication is disabled, so any client that can reach these ports can evict "
             "replicas"

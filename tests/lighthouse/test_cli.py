@@ -18,6 +18,7 @@ from click.testing import CliRunner
 
 from procguard.guard.config.loader import LighthouseConfig
 from procguard.lighthouse.cli import main
+from procguard.transport.zmq.job_keys import new_job_key
 from procguard.wire.messages import Welcome
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 from tests.client.fakes import hello
@@ -94,6 +95,13 @@ def test_binding_to_all_interfaces_with_the_insecure_flag_logs_a_warning() -> No
         assert lighthouse.address == f"{socket.gethostname()}:{lighthouse.port}"
         lighthouse.error_line("Insecure")
         snapshot_of(lighthouse)
+
+
+def test_a_lighthouse_with_a_job_key_is_not_called_insecure() -> None:
+    key = f"--job-public-key={new_job_key('job').public}"
+    with Lighthouse("--port=0", "--bind=0.0.0.0", "--insecure", key).listening() as lighthouse:
+        assert lighthouse.stop(signal.SIGTERM) == 0
+        assert "Insecure" not in lighthouse.rest_of_errors()
 
 
 # --- command lines written for torchft's lighthouse
