@@ -32,6 +32,22 @@ for step in range(1, 0 if os.path.exists("saved") else 139):
     report_step(step)
     time.sleep(0.02)
 """
+AWAITS_REPORT = """\
+from procguard.client.progress import _reporter
+
+while _reporter(os.getpid())._unsent_step is not None:
+    time.sleep(0.02)
+"""
+"""Waits until the background thread has sent a step that the rate limit held back."""
+FREEZES_BEFORE_REPORT = """\
+import signal
+
+if not os.path.exists("saved"):
+    open(f"saving-{os.getpid()}", "w").close()
+    report_step(139)
+    report_step(140)
+    os.kill(os.getpid(), signal.SIGSTOP)
+"""
 MODES = pytest.mark.parametrize("has_replicas", [False, True], ids=["one_world", "replicas"])
 
 
@@ -84,11 +100,21 @@ def test_a_sigterm_after_a_takeover_is_no_failure(job, has_replicas, number, fai
 def test_the_final_step_survives_the_loss_of_the_lighthouse_during_the_final_save(job, has_replicas):
     replica = REPLICA.replace("manager.shutdown()\n", f"{FINAL_SAVE}manager.shutdown()\n")
     job.write("finish", "138")
-    host, peer, start = start_nodes(job, replica if has_replicas else TRAINS_ONCE + FINAL_SAVE, has_replicas)
+    script = replica if has_replicas else TRAINS_ONCE + AWAITS_REPORT + FINAL_SAVE
+    host, peer, start = start_nodes(job, script, has_replicas)
     until(lambda: len(list(job.directory.glob("saving-*"))) == 2, "both nodes save")
     send_to_all(host.launcher.family(), signal.SIGKILL)
     job.write("saved", "")
     assert figures(peer, *([] if has_replicas else [start()])) == (138, 1)
+
+
+@pytest.mark.xfail(strict=True, reason="a worker that is killed within 0.1 s of a step has not reported it")
+def test_the_final_step_survives_a_loss_of_the_lighthouse_that_follows_it_immediately(job):
+    host, peer, start = start_nodes(job, TRAINS_ONCE + FREEZES_BEFORE_REPORT, False)
+    until(lambda: len(list(job.directory.glob("saving-*"))) == 2, "both nodes save")
+    send_to_all(host.launcher.family(), signal.SIGKILL)
+    job.write("saved", "")
+    assert figures(peer, start()) == (140, 1)
 
 
 def status_of(job):
