@@ -198,7 +198,7 @@ def warn_off(address: Address, launch: str, command: str) -> None:
     """Tell the launcher that has this job's port to reject this job's other nodes, which will go there.
 
     Two jobs were started with the same address. The visit claims node rank 0, which shows the lighthouse that
-    a second job exists (see ``lighthouse.node_list``).
+    a second job exists (see ``lighthouse.other_jobs``).
     """
     deadline = time.monotonic() + WARN_OFF_TIMEOUT_S
     while (left_s := deadline - time.monotonic()) > 0:

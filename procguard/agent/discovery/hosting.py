@@ -62,7 +62,7 @@ VALID_S = 6.0
 LAPSED_S = 10.0
 """How long other launchers must see no new record before they contend."""
 UNREACHABLE_S = 7.0
-"""How long the lighthouse must be silent before a launcher contends. See ``node_list.SILENT_S``."""
+"""How long the lighthouse must be silent before a launcher contends. See ``node_ranks.SILENT_S``."""
 NEWCOMER_DELAY_S = 1.5
 """Launchers that are not part of the job yet contend later, because the others know its outcome."""
 RENEWALS_MISSED_MAX = RENEWALS_REMEMBERED // 2
