@@ -51,13 +51,15 @@ class Launchers:
             self._outbox.send(peer, LaunchStatus(self._ids.epoch, report.serial, None))
             return
         if launch.early_feed and not launch.is_running(now):
-            # An earlier command failed before any replica joined. Keep its events out of this job's report.
+            # These events were sent before any replica joined, and none of their groups is still running. So
+            # they are from an earlier command that has failed, and must stay out of this job's report.
             launch.early_feed = None
         launch.current_record().replicas = report.replicas
         if report.last_outcome_view is not None and report.epoch < self._ids.epoch:
             self._restore(launch, report, report.last_outcome_view, now)
         _record_groups(launch, report, now)
         if (job := self._members.jobs.get(report.job_id)) is not None:
+            # A late report from an older launch must not move the job back to that launch.
             job.launch = self._launches.latest.get(report.job_id, launch)
         self._answer(peer, launch, report, now)
 
@@ -101,6 +103,7 @@ class Launchers:
         step = known.step
         if known.is_final and step <= launch.inherited_step + 1:
             return  # a replica had finished, and this lighthouse's quorum only took the same last step
+        # If this lighthouse has only raised its own epoch, a node that it knows has missed nothing.
         was_cut_off = report.epoch < self._first_epoch or report.node_rank not in launch.nodes
         if launch.has_trained and was_cut_off and step > launch.inherited_step:
             record.lost_steps += step - launch.inherited_step
