@@ -36,6 +36,8 @@ This covers the client's reconnect interval, which is at most 10 s.
 """
 SIMULTANEOUS_INTERVALS = 2
 """Ranks count as going silent together if their last heartbeats are at most this many intervals apart."""
+LATE_FRACTION = 0.5
+"""A heartbeat is late if it follows a silence of this share of the heartbeat timeout."""
 EVICTION_RECHECK_S = 1.0
 
 
@@ -44,6 +46,7 @@ class Leases:
 
     def __init__(self, settings: Settings, members: MemberList, timers: Timers, outbox: Outbox) -> None:
         self._settings = settings
+        self._late_s = LATE_FRACTION * settings.heartbeat_timeout_s
         self._members = members
         self._timers = timers
         self._outbox = outbox
@@ -65,8 +68,8 @@ class Leases:
         if member.incarnation != heartbeat.incarnation or member.state > _SUSPECT:
             self._members.send_rejoin(peer, slot, heartbeat.incarnation)
             return
-        if now - slot.heartbeat_at > self._settings.heartbeat_timeout_s:
-            slot.responsive_since = now
+        if now - slot.heartbeat_at > self._late_s:
+            self._record_late_heartbeat(slot, now)
         slot.heartbeat_at = now
         slot.step = heartbeat.step
         if slot.group_rank == 0 and heartbeat.step != member.step:
@@ -94,6 +97,19 @@ class Leases:
             self._members.schedule_stop(member, heartbeat.stops)
         if heartbeat.progress != slot.progress or heartbeat.phase is not slot.phase:
             self._record_progress(slot, heartbeat, now)
+
+    def _record_late_heartbeat(self, slot: Slot, now: float) -> None:
+        """Record the end of a rank's silence, and whether its whole standing quorum was silent too."""
+        if now - slot.heartbeat_at > self._settings.heartbeat_timeout_s:
+            slot.responsive_since = now
+        standing = self._members.jobs[slot.member.job_id].standing
+        if standing is None or not standing.has_member(slot.member.replica_id, slot.member.incarnation):
+            return
+        # The check reads every rank, so it runs only once per outage.
+        is_first_to_return = standing.late_heartbeat_at <= slot.heartbeat_at
+        standing.late_heartbeat_at = now
+        if is_first_to_return and self._is_quorum_unreachable(slot, now):
+            standing.outage_began_at = slot.heartbeat_at
 
     def connection_lost(self, topic: bytes, now: float) -> None:
         """Mark a rank as suspect, because its subscription to ``topic`` was disconnected."""
@@ -124,6 +140,11 @@ class Leases:
             return
         if timer in (Timer.LEASE, Timer.GRACE) and self._is_quorum_unreachable(slot, now):
             self._keep_suspect(slot, now)
+            return
+        # After an outage just short of the timeout, one rank is back in time, while TCP's next retransmission
+        # for another comes too late. That rank gets one more lease.
+        if timer is Timer.LEASE and not slot.suspect and self._went_silent_in_outage(slot):
+            self._grant_suspect_lease(slot, now)
             return
         if timer is Timer.LEASE:
             trigger = Trigger.LEASE_EXPIRED
@@ -169,6 +190,12 @@ class Leases:
             and all(s.heartbeat_at <= together_until for s in self._standing_quorum_ranks(job))
         )
 
+    def _went_silent_in_outage(self, slot: Slot) -> bool:
+        """Return whether this rank's silence began together with that of its job's standing quorum."""
+        standing = self._members.jobs[slot.member.job_id].standing
+        together_s = SIMULTANEOUS_INTERVALS * self._settings.heartbeat_interval_s
+        return standing is not None and abs(slot.heartbeat_at - standing.outage_began_at) <= together_s
+
     def _keep_suspect(self, slot: Slot, now: float) -> None:
         """Postpone the rank's eviction, because its unreachable standing quorum may still be training.
 
@@ -184,10 +211,13 @@ class Leases:
                 f"No heartbeats from any member of the standing quorum ({names}); they may still be training"
             )
             self._outbox.log(text, job.job_id, level=logging.WARNING)
+        self._grant_suspect_lease(slot, now)
+
+    def _grant_suspect_lease(self, slot: Slot, now: float) -> None:
         slot.suspect = True
         slot.member.transition(Trigger.EVICTION_POSTPONED, now)
         self._start_lease(slot, now)
-        self._members.mark_changed(job.job_id)
+        self._members.mark_changed(slot.member.job_id)
 
     def _extend_quorum_leases(self, job: Job, now: float) -> None:
         """Extend the leases of all ranks in a standing quorum when the first rank returns from an outage.

@@ -274,6 +274,31 @@ class TestUnreachableMembers:
         scenario.expect_no_notice()
         assert {scenario.state("a"), scenario.state("b")} == {MemberState.ALIVE}
 
+    @pytest.mark.parametrize("outage_s", [0.5, 0.7, 0.85, 1.0, 1.2])
+    def test_members_may_return_one_by_one_from_an_outage_near_the_heartbeat_timeout(self, outage_s) -> None:
+        """TCP doubles the time between retransmissions, so one member can take twice as long as another."""
+        scenario = trained("a", "b")
+        scenario.advance(1.0)
+        scenario.silence("a", "b")
+        for name in "ab":
+            scenario.advance(outage_s)
+            scenario.trainer(name).sends_heartbeats = True
+        scenario.advance(5.0)
+        scenario.expect_no_notice()
+        scenario.silence("b")
+        scenario.advance(1.2)
+        scenario.expect_notice("b", CauseKind.HEARTBEAT_TIMEOUT)
+
+    def test_a_member_that_does_not_return_from_a_short_outage_gets_only_one_more_timeout(self) -> None:
+        scenario = trained("a", "b")
+        scenario.advance(1.0)
+        scenario.silence("a", "b")
+        scenario.advance(0.7)
+        scenario.trainer("a").sends_heartbeats = True
+        scenario.advance(1.5)
+        scenario.expect_notice("b", CauseKind.HEARTBEAT_TIMEOUT)
+        scenario.expect_no_notice()
+
     def test_a_late_disconnect_does_not_fail_members_that_went_silent_together(self) -> None:
         """Both members stop sending heartbeats, and the connection of one member closes 25 seconds later."""
         scenario = trained("a", "b")

@@ -18,6 +18,7 @@ the members' side.
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 from typing import NamedTuple
 
 from procguard.wire.messages import CauseKind, Incarnation, QuorumClaim, Regroup, Settings
@@ -69,6 +70,8 @@ class StandingQuorum:
         is_departure_published: the members have been notified that one of them failed or left.
         is_unreachable: all members went silent at the same time. The lighthouse itself may be cut off, so no
             member is marked as failed yet. ``lighthouse.leases`` sets and clears this.
+        late_heartbeat_at: when a member's heartbeat last arrived after a long silence.
+        outage_began_at: the start of the last silence of all members that such a heartbeat has ended.
         regroup: the last ``Regroup`` broadcast for this quorum.
     """
 
@@ -79,6 +82,8 @@ class StandingQuorum:
         self.is_over = False
         self.is_departure_published = False
         self.is_unreachable = False
+        self.late_heartbeat_at = -inf
+        self.outage_began_at = -inf
         self.regroup: Regroup | None = None
         self._invalidated_at = now
         self._over_at = now
