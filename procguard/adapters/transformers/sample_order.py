@@ -262,11 +262,14 @@ class TorchrunOrder(TrainerOrder):
 
     def _samples_in_elastic_order(self, order: BatchOrder, place: BatchPosition) -> list[int]:
         """Return a batch of a job without an ``order_seed``, whose epochs are not padded to whole steps."""
-        unpadded = order._replace(
+        unpadded = BatchOrder(
             dataset_size=self._unpadded_size,
             batch_size=self.batch_size,
             batches_per_step=1,
+            group_rank=order.group_rank,
+            group_world_size=order.group_world_size,
             shuffle=bool(self._shuffles),
+            seed=order.seed,
         )
         has_custom_sampler = self._shuffles is None
         return super().samples(unpadded, place) if has_custom_sampler else unpadded.samples(place)
