@@ -126,7 +126,7 @@ class _State(Enum):
     EXITED = auto()
     """The agent has exited, and the launcher has not yet decided whether to restart it."""
     ON_HOLD = auto()
-    """The agent starts again if the job continues."""
+    """The agent restarts if the job continues."""
     DONE = auto()
     """The agent is not running and will not be restarted. This does not imply success."""
 
