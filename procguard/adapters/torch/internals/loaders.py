@@ -145,6 +145,13 @@ def catch_up(iterator: Any) -> None:
             iterator.catch_up()
 
 
+def undelivered_requests(iterator: Any) -> list[tuple[int, Any]] | None:
+    """Return the worker and the indices of each batch that is loaded ahead, or None if they are unknown."""
+    if not isinstance(iterator, _WorkerIterator):
+        return None
+    return [(task[0], iterator.indices[number]) for number, task in iterator._task_info.items()]
+
+
 class _SpentIterator(dataloader._BaseDataLoaderIter):
     """Replays a pass that was over long before the resume, by repeating one batch.
 
@@ -254,6 +261,8 @@ class _WorkerIterator(SeededIterator):
 
     def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
         self._tracker = tracker
+        self.indices: dict[int, Any] = {}
+        """The indices of the batches that the workers were asked for, by PyTorch's task number."""
         worker = tracker.before_iterator(loader)
         own = loader.worker_init_fn, loader.collate_fn
         loader.worker_init_fn = worker.initialize
@@ -291,13 +300,28 @@ class _WorkerIterator(SeededIterator):
 
     def _next_index(self) -> Any:
         self.is_discarding = False
+        self.load_undelivered()
         if self._tracker.must_seek:
             skipped_workers = self._tracker.seek(self.ask_workers, self._tracker.draw(super()._next_index))
         else:
             skipped_workers = self._tracker.skip(super()._next_index)
         for _ in range(skipped_workers % self._num_workers):
             next(self._worker_queue_idx_cycle)  # each batch goes to the worker that had it before
-        return self._tracker.draw(super()._next_index)
+        index = self._tracker.draw(super()._next_index)
+        self.indices = {number: self.indices[number] for number in self._task_info}
+        self.indices[self._send_idx] = index
+        return index
+
+    def load_undelivered(self) -> None:
+        """After a restart, load and discard the batches that the saved job's workers had loaded ahead."""
+        requests = self._tracker.take_undelivered()
+        for worker, index in requests:
+            self._index_queues[worker].put((worker, index))
+        for _ in requests:
+            _, result = self._get_data()
+            if isinstance(result, dataloader.ExceptionWrapper):
+                self._tracker.report_lost_workers()
+            self.discard(result)
 
     def ask_workers(self, requests: dict[int, Any]) -> dict[int, Any]:
         """Send each worker its request in place of indices, and wait for all replies."""

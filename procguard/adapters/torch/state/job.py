@@ -216,6 +216,7 @@ class JobState:
     def step_ended(self) -> None:
         """Call on all ranks between two steps."""
         self._ddp.step_ended()
+        self.model.step_ended()
 
     def save(self) -> dict[str, Any]:
         """Return the entries of a snapshot besides those of ``model`` and the RNG state."""

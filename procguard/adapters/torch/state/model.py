@@ -28,6 +28,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.model.dtypes import CONVERTED_KEY, DtypeChanges
 from procguard.adapters.torch.model.optimizer_memory import is_paged
 from procguard.adapters.torch.model.optimizer_state import is_stock, load_optimizer_state, optimizers_in
 from procguard.adapters.torch.model.parallelism import ddp_modules
@@ -105,6 +106,7 @@ class ModelState:
         self._tree = ModuleTree(model, self._canonical_fqn)
         self._buffers = BufferShapes(model, self._canonical_fqn, self._tree.buffers())
         self._initial_shapes = _shapes(self._tree.parameters)
+        self._dtypes = DtypeChanges(self._tree.parameters | self._tree.buffers())
         self.loaded_in_place: set[KeyPath] = set()
         """The entries whose live tensors a resume overwrites, like the parameters. ``JobState`` sets them."""
         self.copied_on_load: set[KeyPath] = set()
@@ -113,9 +115,15 @@ class ModelState:
 
     # --- saving ---------------------------------------------------------------------------------------
 
+    def step_ended(self) -> None:
+        self._dtypes.step_ended(self._tree.parameters.values())
+
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
+        has_dtypes_of_training = self._dtypes.are_as_after_step(self._tree.parameters.values())
         weights = self._read_weights()
+        if has_dtypes_of_training:
+            self._dtypes.update(weights)
         state = self.optimizer.state_dict()
         names = self._param_group_fqns()
         by_index = {
@@ -129,8 +137,11 @@ class ModelState:
         kind = type(getattr(self.optimizer, "optimizer", self.optimizer)).__name__
         counts = self._group_counts()
         added = self._added_parameter_names(names, counts)
-        reshaped = self._buffers.changed(weights, self._tree.buffers())
-        return ({RESHAPED_KEY: reshaped} if reshaped else {}) | {
+        optional = {
+            RESHAPED_KEY: self._buffers.changed(weights, self._tree.buffers()),
+            CONVERTED_KEY: self._dtypes.names,
+        }
+        return {key: value for key, value in optional.items() if value} | {
             "model": weights,
             "optimizer": state | {"state": by_name, "param_groups": groups},
             "optimizer_class": kind,
@@ -250,12 +261,16 @@ class ModelState:
 
     # --- resuming -------------------------------------------------------------------------------------
 
-    def materialize(self, saved: dict[str, Any], reshaped: Iterable[str] = ()) -> None:
-        """Give the model the structure of ``saved``, which pruning, lazy modules and buffers change."""
+    def materialize(
+        self, saved: dict[str, Any], reshaped: Iterable[str] = (), converted: Iterable[str] = ()
+    ) -> None:
+        """Give the model the structure and the dtypes that training had given it when it was ``saved``."""
         prune_like(self.model, saved, self._canonical_fqn)
-        for key, value in self._model_state_dict().items():
-            if is_lazy(value) and isinstance(node := saved.get(self._canonical_fqn(key)), TensorNode):
+        live = {self._canonical_fqn(key): value for key, value in self._model_state_dict().items()}
+        for name, value in live.items():
+            if is_lazy(value) and isinstance(node := saved.get(name), TensorNode):
                 value.materialize(tuple(node.shape))
+        self._dtypes.repeat(converted, live, saved)
         self._buffers.reshape(reshaped, saved)
         self._buffer_names = set(self.buffers())
 

@@ -97,6 +97,41 @@ def test_optimizer_state_keeps_a_dtype_that_differs_from_its_parameters(tmp_path
     torch.testing.assert_close(state_after(api, 3, 6), state_after("plain", 6), rtol=0, atol=0)
 
 
+def train_with_conversion(path, steps, convert, export=lambda model: None):
+    model = two_layers()
+    model.register_buffer("seen", torch.tensor(0))
+    optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+    saver = path and Checkpointer(path, model, optimizer, snapshot_every=100)
+    for step in range(saver.step if saver else 0, steps):
+        if step == 2:
+            convert(model)
+        optimizer.zero_grad()
+        model(torch.ones(2, 4, dtype=model[0].weight.dtype)).pow(2).mean().backward()
+        optimizer.step()
+        if saver:
+            saver.end_step()
+    export(model)
+    if saver:
+        saver.close()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize(
+    "convert",
+    [nn.Module.double, nn.Module.bfloat16, lambda model: setattr(model, "seen", model.seen + 0.5)],
+    ids=["double", "bfloat16", "buffer"],
+)
+def test_a_dtype_that_training_has_changed_survives_several_resumes(tmp_path, convert):
+    for steps in (4, 4, 6, 8):
+        resumed = train_with_conversion(tmp_path, steps, convert)
+    torch.testing.assert_close(resumed, train_with_conversion(None, 8, convert), rtol=0, atol=0)
+
+
+def test_a_conversion_after_the_last_step_does_not_reach_a_longer_training(tmp_path):
+    train_with_conversion(tmp_path, 4, nn.Module.float, export=nn.Module.half)
+    assert train_with_conversion(tmp_path, 6, nn.Module.float)["0.weight"].dtype == torch.float32
+
+
 def test_the_checkpointer_resumes_several_optimizers_exactly(tmp_path):
     def model_after(api, *limits):
         for steps in limits:

@@ -16,6 +16,7 @@ from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed, report_borrowed_optimizer_state
 from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.adapters.torch.model.dtypes import CONVERTED_KEY
 from procguard.adapters.torch.state.buffers import RESHAPED_KEY
 from procguard.adapters.torch.state.model import PLACED_KEY, ModelState
 from procguard.errors import UsageError
@@ -49,7 +50,8 @@ class StateLoader:
         """
         # First repeat what training did to the model's structure: pruning, initializing lazy modules, and
         # resizing the buffers named under ``RESHAPED_KEY``. Otherwise, those would count as mismatches.
-        self.model.materialize(reader.skeleton["model"], reader.skeleton.get(RESHAPED_KEY, ()))
+        saved = reader.skeleton
+        self.model.materialize(saved["model"], saved.get(RESHAPED_KEY, ()), saved.get(CONVERTED_KEY, ()))
         current = self.model.read()
         part = reader.part
         # ``is_symmetric`` means that all ranks train the same model, so that any can load another's part.

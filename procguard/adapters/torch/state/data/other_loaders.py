@@ -16,7 +16,6 @@ The position inside such a pass is not saved. ``unfollowed`` detects a script th
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
@@ -33,20 +32,10 @@ from procguard.adapters.torch.state.data.tracker import (
     listening,
     tracker_of,
 )
-from procguard.system.logs import once_per_console
-
-LOST_WORKERS = (
-    "The RNG state of the workers of %s cannot be restored, so any random augmentation differs from a run "
-    "without a restart. It can be for a plain DataLoader, unless that has persistent workers and the script "
-    "leaves an evaluation or a stream early"
-)
 
 _NEW_LOADER_PER_PASS = (None, None)
 """Saved if the script creates a loader for each evaluation. Each has new workers, so nothing is restored.
 With two entries, ``save`` still sees several loaders after a resume."""
-
-_log = logging.getLogger(__name__)
-_log.addFilter(once_per_console)
 
 
 class OtherLoaders:
@@ -87,7 +76,7 @@ class OtherLoaders:
             self._restore(tracker, record)
             self._reused.add(name)
             if record["workers"] and record["workers"]["are_lost"]:
-                _log.warning(LOST_WORKERS, f"a loader of {type(loader.dataset).__name__}")
+                tracker.report_lost_workers()
 
     def _restore(self, tracker: LoaderTracker, record: LoaderRecord) -> None:
         """Make the pass that is beginning start new workers from the saved states."""

@@ -35,7 +35,7 @@ from procguard.adapters.torch.state.data import dispatch
 from procguard.adapters.torch.state.data.caveats import CYCLE, STATEFUL_WORKERS, UNFOLLOWED, caveat_of
 from procguard.adapters.torch.state.data.layers import Layers
 from procguard.adapters.torch.state.data.origin import Context
-from procguard.adapters.torch.state.data.other_loaders import LOST_WORKERS, OtherLoaders
+from procguard.adapters.torch.state.data.other_loaders import OtherLoaders
 from procguard.adapters.torch.state.data.recording.origin_choice import OriginChoice
 from procguard.adapters.torch.state.data.records import (
     BATCH_CHECK,
@@ -49,7 +49,7 @@ from procguard.adapters.torch.state.data.records import (
 from procguard.adapters.torch.state.data.replay import Replay, Source
 from procguard.adapters.torch.state.data.tracker import LoaderTracker, listening
 from procguard.adapters.torch.state.data.turns import Turns
-from procguard.adapters.torch.state.data.worker_log import LOOKAHEAD
+from procguard.adapters.torch.state.data.worker_log import LOOKAHEAD, LOST_WORKERS
 from procguard.adapters.torch.state.data.workers import loader_attributes
 from procguard.adapters.torch.state.object_values import decoded, encoded
 from procguard.system.logs import once_per_console
@@ -269,6 +269,8 @@ class DataPosition:
         records = saved["loaders"]
         has_read_again = self.layers.is_custom and saved["stateful"] is None
         is_untracked = _has_workers(loaders) and saved["is_exact"] and not (records or has_read_again)
+        if "journal" in saved:
+            records = [*records, *saved["journal"]["idle"].values()]
         if is_untracked or any(record["workers"] and record["workers"]["are_lost"] for record in records):
             _log.warning(LOST_WORKERS, "the training loader")
 

@@ -115,14 +115,19 @@ class PassRecord(_OptionalPassEntries):
     """Checksums of the indices and of a stream's latest batch, which differ if the data has changed."""
 
 
-class WorkersRecord(TypedDict):
+class _OptionalWorkersEntries(TypedDict, total=False):
+    undelivered: list[tuple[int, str]]
+    """The worker and the indices of each batch that was loaded ahead in a pass that the loop left early."""
+
+
+class WorkersRecord(_OptionalWorkersEntries):
     base_seed: int
     states: dict[int, RandomState]
     """Each worker's state before the first batch that it has to load again."""
     dataset: AttributesRecord | None
     """The dataset as it was when persistent workers started, since they see no later change."""
     are_lost: bool
-    """Whether the workers had loaded batches that never arrived, so that their states are unknown."""
+    """Whether the workers had loaded batches that never arrived, and that cannot be loaded again."""
 
 
 class FirstBatchRecord(TypedDict):

@@ -21,12 +21,14 @@ A *stream* (an ``IterableDataset``) has no indices to skip. In step 4, ``seek`` 
 
 from __future__ import annotations
 
+import ast
+import logging
 import os
 import threading
 import weakref
 import zlib
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import cache
 from itertools import islice
 from typing import Any
@@ -39,7 +41,7 @@ from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.internals import loaders
 from procguard.adapters.torch.state import objects, rng
-from procguard.adapters.torch.state.data.contents import watch_batch
+from procguard.adapters.torch.state.data.contents import index_as_text, watch_batch
 from procguard.adapters.torch.state.data.first_batch import FirstBatch
 from procguard.adapters.torch.state.data.recording.loader_states import LoaderStates
 from procguard.adapters.torch.state.data.recording.pass_log import PassLog
@@ -56,11 +58,15 @@ from procguard.adapters.torch.state.data.records import (
 from procguard.adapters.torch.state.data.stream_log import Ask
 from procguard.adapters.torch.state.data.streams import StreamReader
 from procguard.adapters.torch.state.data.turns import Turns
-from procguard.adapters.torch.state.data.worker_log import LOOKAHEAD, WorkerLog
+from procguard.adapters.torch.state.data.worker_log import LOOKAHEAD, LOST_WORKERS, WorkerLog
 from procguard.adapters.torch.state.data.workers import Worker, WorkerState, is_cheap, loader_attributes
 from procguard.adapters.torch.state.graph import Node
+from procguard.system.logs import once_per_console
 
 CHECKED_ELEMENTS = 64
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 
 class LoaderTracker:
@@ -366,7 +372,7 @@ class LoaderTracker:
         attributes = self.attributes.save()
         if not with_attributes:
             attributes = self.attributes.capture(_is_generator, declared=False)
-        workers = self._workers_record(self._pass.yielded) if self._workers.is_persistent else None
+        workers = self._workers_between_passes() if self._workers.is_persistent else None
         if self.resume is not None:  # the loader has had no pass since the resume
             workers = self.resume["workers"]
         first_batch = (
@@ -379,6 +385,19 @@ class LoaderTracker:
             total=self.total,
             first_batch=first_batch,
         )
+
+    def _workers_between_passes(self) -> WorkersRecord:
+        """Return the record of persistent workers, which may be ahead of a loop that has left its pass.
+
+        Waiting for their states would delay training, so a resume loads their extra batches again instead.
+        """
+        record = self._workers_record(self._pass.yielded)
+        requests = loaders.undelivered_requests(self.iterator())
+        if requests is not None and not self.is_stream:
+            with suppress(TypeError):  # such indices cannot be stored
+                record["undelivered"] = [(worker, index_as_text(index)) for worker, index in requests]
+                record["are_lost"] = False
+        return record
 
     def carry_over(self) -> None:
         """Record where the current pass is, because the origin moves to this instant.
@@ -433,6 +452,16 @@ class LoaderTracker:
         count = self.spent or 0
         self.spent = None
         return count, self._load_real_placeholder(loader) if count else None
+
+    def take_undelivered(self) -> list[tuple[int, Any]]:
+        """Return the worker and the indices of each batch to discard before this pass loads its own."""
+        requests = self._workers.undelivered
+        self._workers.undelivered = []
+        # An edit of the script may have reduced ``num_workers``.
+        return [(worker, ast.literal_eval(text)) for worker, text in requests if worker < self._pass.readers]
+
+    def report_lost_workers(self) -> None:
+        _log.warning(LOST_WORKERS, f"a loader of {type(self._twin.dataset).__name__}")
 
     def skip(self, next_index: Callable[[], Any]) -> int:
         """Make the draws whose batches were trained before the resume. Return their number."""

@@ -18,6 +18,11 @@ from procguard.adapters.torch.state.data.workers import WorkerState
 
 LOOKAHEAD = 2
 """How many batches a wrapper, such as Accelerate's, may hold that the training loop has not received."""
+LOST_WORKERS = (
+    "The RNG state of the workers of %s cannot be restored, so any random augmentation differs from a run "
+    "without a restart. It can be for a plain DataLoader, unless that has persistent workers and the script "
+    "leaves a stream early"
+)
 
 
 class WorkerLog:
@@ -32,6 +37,8 @@ class WorkerLog:
         self.base_seed = 0
         self.dataset: AttributesRecord | None = None
         """The dataset as it was when persistent workers got their copies."""
+        self.undelivered: list[tuple[int, str]] = []
+        """The batches that restarted workers have yet to load and discard. See ``WorkersRecord``."""
         self._first: dict[int, RandomState] = {}
         """The state of each worker before the first batch that this pass has loaded."""
         self._recent: dict[int, deque[tuple[int, RandomState]]] = {}
@@ -42,6 +49,7 @@ class WorkerLog:
         if saved is not None:
             self._first = saved["states"]
             self.are_lost = saved["are_lost"]
+            self.undelivered = saved.get("undelivered", [])
         else:
             self._first = self.states_before(yielded) if self.is_persistent else {}
             # Timing decides how far several workers have read a stream whose pass was left early.

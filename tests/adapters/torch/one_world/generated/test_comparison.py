@@ -78,6 +78,13 @@ RARE_EXAMPLES = [
     ("lightning", {"form": "endless", "max_epochs": -1, "enable_progress_bar": True}),
     ("lightning", {"max_time": {"seconds": 11}}),
     ("lightning", {"ModelPruning": PRUNING, "samples": 2, "faults": [("crash", 0.51)]}),
+    (
+        "lightning",
+        {"ModelPruning": PRUNING, "precision": "bf16-true", "max_epochs": 1, "faults": [("stop", 0.49)]},
+    ),
+    ("lightning", {"form": "prefetches", "limit_train_batches": 1, "workers": PERSISTENT}),
+    ("lightning", {"limit_val_batches": 1, "validation_workers": PERSISTENT}),
+    ("lightning", {"limit_val_batches": 3, "num_sanity_val_steps": 1, "validation_workers": PERSISTENT}),
     ("lightning", {"form": "endless", "workers": PERSISTENT}),
     ("lightning", {"form": "endless", "combined": "min_size"}),
     (

@@ -178,6 +178,8 @@ def module_of(example, record):
 
         def val_dataloader(self):
             rows = torch.randperm(9)[:3].tolist()
+            if "validation_workers" in example:
+                return DataLoader(sources.Samples(15, is_noisy=True), 2, **example["validation_workers"])
             return DataLoader(Subset(sources.Samples(9), rows), 2)
 
         def configure_optimizers(self):
