@@ -131,6 +131,10 @@ class _Wrapper:
         ddp.require_forward_param_sync = saved["broadcasts_buffers"]
         counts = [int(index) for index in saved["arrivals"].split()]
         indices = [int(index) for index in saved["order"].split()]
+        if max(indices, default=-1) >= len(parameters) or len(counts) not in (0, len(parameters)):
+            # An edit has tied or untied weights, so the saved indices mean other parameters.
+            counts = []
+            indices = []
         # ``has_trained`` means that DDP has already sorted its buckets or recorded its static graph.
         # ``counts`` is saved only with ``static_graph``. A mismatch means that the record does not apply.
         if not self._depends_on_order or internals.has_trained(ddp) or bool(counts) != ddp.static_graph:
