@@ -343,9 +343,10 @@ class Snapshotter:
             self._writes.begin(step, snapshot.read, is_live=False)
         slot = None if snapshot is None else snapshot.buffer.slot
         part = state.metadata.part
-        self.just_saved = Saved(part.snapshot, slot, decision.write_checkpoint, part.chunks)
+        is_copied = may_save and (buffer is None or snapshot is not None)
+        self.just_saved = Saved(part.snapshot, slot, decision.write_checkpoint and is_copied, part.chunks)
         if self._protection is not None:
-            self._protection.saved(state, is_copied=may_save and (buffer is None or snapshot is not None))
+            self._protection.saved(state, is_copied=is_copied)
 
     # --- on request ---------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from procguard.adapters.torch import Checkpointer
 from procguard.adapters.torch.one_world.step_recorder import StepRecorder
-from procguard.snapshots.fingerprint_format import encode
+from procguard.snapshots.fingerprint_format import encode, fingerprint_file
 from procguard.snapshots.slots import FINGERPRINT_BYTES_MAX
 from tests.adapters.torch.one_world.in_launcher import Crash, server  # noqa: F401
 from tests.harness.waiting import until
@@ -221,3 +221,14 @@ def test_a_compiled_step_has_the_same_graphs_with_the_check(tmp_path, monkeypatc
     with_check = graphs_of(tmp_path / "with")
     monkeypatch.setattr("procguard.adapters.torch.one_world.session.ResumeCheck", Mock())
     assert with_check and with_check == graphs_of(tmp_path / "without")
+
+
+def test_a_checkpoint_that_is_skipped_leaves_the_stored_fingerprint_alone(tmp_path):
+    model = nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with Checkpointer(tmp_path, model, optimizer, checkpoint_every=2) as checkpointer:
+        for bias in (0.0, torch.inf, 0.0):
+            optimizer.step()
+            model.bias.data.fill_(bias)
+            checkpointer.end_step()
+    assert not (tmp_path / fingerprint_file(0)).exists()
