@@ -129,6 +129,7 @@ class Checkpointer:
                 options,
                 job,
                 _settings_of(job.model, given.objects, given.loaders),
+                loads_again=loop is not None,
                 # Each rank has its own data position, which no other rank's snapshot can replace.
                 needs_every_rank=loop is not None,
                 stop_signals=stop_signals,

@@ -101,6 +101,7 @@ class Session:
 
     Args:
         earlier_steps: the steps of the script's earlier trainings. The launcher needs a rising step.
+        loads_again: whether ``load_again`` may follow. Preparing for it slows the first load.
         needs_every_rank, overhead: see ``Snapshotter``.
         stop_signals, timeout: see ``Checkpointer``.
 
@@ -116,6 +117,7 @@ class Session:
         *,
         ranks: RankGroup | None = None,
         earlier_steps: int = 0,
+        loads_again: bool = True,
         needs_every_rank: bool = False,
         overhead: float = OVERHEAD,
         stop_signals: Sequence[str | int] = STOP_SIGNALS,
@@ -147,7 +149,7 @@ class Session:
             check=RestoreCheck(self._rehearse, raises_at_start=bool(state.objects), caveat=state.caveat),
         )
         with resuming():
-            self._snapshots.resume(self._read, self._load, reads_again=True)
+            self._snapshots.resume(self._read, self._load, reads_again=loads_again)
             self._description = state.describe_model()
         self._nan = NanWatch(self._snapshots, self.ranks, state, self.step)
         self._snapshots.may_save = self._nan.may_save
