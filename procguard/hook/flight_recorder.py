@@ -7,16 +7,28 @@ import os
 import re
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cache, partial
 from importlib.util import find_spec
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-DUMP_FUNCTIONS = {"_dump_fr_trace": "gloo", "_dump_nccl_trace": "nccl"}
-"""Gloo and NCCL record into separate buffers."""
+from .gaps import report_gap
+
+if TYPE_CHECKING:
+    from procguard.system import cuda_threads
+else:
+    from . import cuda_threads
+
+DUMP_FUNCTIONS = {"gloo": "_dump_fr_trace", "nccl": "_dump_nccl_trace"}
+"""Each backend has its own buffer. From PyTorch 2.15 on, Gloo's function reads any other one by its name."""
+RECORDED_AFTER = 2
+"""Once a group has begun this many operations, the first of them must be in the recorder."""
 WINDOW_BEFORE = 4
 WINDOW_AFTER = 16
 """How many collectives to report before and after a process group's first unfinished collective."""
 FRAMES_MAX = 40
+COMPILATIONS = "_CompilationCallbackHandler__pending_callbacks_counter"
 COMPILATION_S_MAX = 600.0
 SIZE_VARIABLE = "TORCH_FR_BUFFER_SIZE"
 OLD_SIZE_VARIABLE = "TORCH_NCCL_TRACE_BUFFER_SIZE"
@@ -51,13 +63,18 @@ def uses_nccl() -> bool:
 
 def records_all_backends() -> bool:
     """Whether no process group uses a backend whose operations are invisible here, such as MPI."""
-    return _used_backends() <= set(DUMP_FUNCTIONS.values())
+    return _used_backends() <= DUMP_FUNCTIONS.keys()
 
 
 def _used_backends() -> set[str]:
     world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
     configs = list(getattr(world, "pg_backend_config", {}).values())
-    return {entry.rpartition(":")[2] for config in configs for entry in config.split(",")}
+    return {_library(entry.rpartition(":")[2]) for config in configs for entry in config.split(",")}
+
+
+def _library(backend: str) -> str:
+    """Return ``nccl`` for each of PyTorch's NCCL backends, such as ``nccl2`` and ``nccl-lazy``."""
+    return "nccl" if backend.startswith("nccl") else backend
 
 
 class FlightRecorder:
@@ -66,6 +83,10 @@ class FlightRecorder:
     def __init__(self) -> None:
         self._members: dict[str, list[int]] = {}
         """Global ranks by group name. Retained after ``destroy_process_group``."""
+        self._backends: dict[str, set[str]] = {}
+        """The names of each group's backends. A script that asks for ``nccl`` may get ``nccl2``."""
+        self._unrecorded: set[str] = set()
+        """The backends whose operations are missing in the recorder."""
         self._is_active = False
         """Whether ``torch.distributed`` is known to be loaded, so that its dump functions can be called."""
         self._has_failed = False
@@ -74,16 +95,34 @@ class FlightRecorder:
 
     def counters(self) -> list[str]:
         """Return a list that changes with each collective, send or receive. Empty without a process group."""
+        numbers = self._sequence_numbers()  # first, so that the statuses include these operations
         statuses = self._statuses()
-        numbers = []
         if self._has_failed or not self.is_initialized():
             return []
-        groups = list(sys.modules["torch.distributed.distributed_c10d"]._world.pg_names)
-        for group in groups:  # Gloo sends and receives show up only in the sequence number
-            with suppress(AttributeError, RuntimeError):
-                numbers.append(group._get_sequence_number_for_group())
-        counters = [*map(str, statuses.values()), *(str(number) for number in numbers if number)]
+        self._find_unrecorded(numbers, {key.partition("/")[0] for key in statuses})
+        counters = [*map(str, statuses.values()), *(str(number) for number in numbers.values() if number)]
         return counters and [*counters, str(self._last_compile_time())]
+
+    def _sequence_numbers(self) -> dict[str, int]:
+        """Return each group's own count of operations, which includes Gloo's sends and receives."""
+        world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+        numbers = {}
+        for group, name in dict(getattr(world, "pg_names", {})).items():
+            with suppress(AttributeError, RuntimeError):
+                numbers[name] = group._get_sequence_number_for_group()
+        return numbers
+
+    def _find_unrecorded(self, numbers: dict[str, int], recorded: set[str]) -> None:
+        unrecorded: set[str] = set()
+        for name, backends in self._backends.items():
+            if numbers.get(name, 0) >= RECORDED_AFTER and backends.isdisjoint(recorded):
+                unrecorded |= backends
+        self._unrecorded = unrecorded
+        for backend in sorted(unrecorded):
+            report_gap(
+                f"PyTorch's flight recorder shows none of this job's {backend} operations. A deadlock in "
+                "them may be found only by the hang timeout, and diagnosed only from stacks."
+            )
 
     def _last_compile_time(self) -> float:
         """Return the last time at which ``torch.compile`` was seen running.
@@ -91,8 +130,10 @@ class FlightRecorder:
         This keeps a compilation from being mistaken for a hang, for up to ``COMPILATION_S_MAX`` seconds.
         """
         handler = getattr(sys.modules.get("torch._dynamo.callback"), "callback_handler", None)
+        if handler is not None and not hasattr(handler, COMPILATIONS):
+            report_gap("cannot tell when torch.compile runs, so a long compilation may look like a hang.")
         now = time.monotonic()
-        if not getattr(handler, "_CompilationCallbackHandler__pending_callbacks_counter", 0):
+        if not getattr(handler, COMPILATIONS, 0):
             self._compile_until = now + COMPILATION_S_MAX
         elif now < self._compile_until:
             self._compiled_at = now
@@ -103,13 +144,10 @@ class FlightRecorder:
             if finds_groups:  # takes time in proportion to the world size
                 self._find_groups()
             # The first argument leaves out the individual collectives, which keeps this dump cheap.
-            statuses = [
-                json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions("_json")
-            ]
             return {
-                f"{index}/{key}": group
-                for index, status in enumerate(statuses)
-                for key, group in status.items()
+                f"{backend}/{key}": group
+                for backend, dump in self._dump_functions("_json").items()
+                for key, group in json.loads(dump(False, False)).get("pg_status", {}).items()
             }
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._disable(error)
@@ -147,7 +185,8 @@ class FlightRecorder:
 
         The member list is empty if the group was destroyed before its ranks could be looked up.
         """
-        if self.position() is None:
+        # Gloo may only have sent and received, which older releases do not record.
+        if self.position() is None or self._unrecorded - {"gloo"}:
             return None
         import pickle  # noqa: TID251 - only the pickle dump has call stacks, and its data is trusted
 
@@ -156,7 +195,9 @@ class FlightRecorder:
             # unless that module is already loaded.
             with_stacks &= "torch._inductor.codecache" in sys.modules
             # The arguments are includeCollectives, includeStackTraces and onlyActive.
-            traces = [pickle.loads(dump(True, with_stacks, False)) for dump in self._dump_functions("")]
+            with cuda_threads.on_used_device():  # a dump may query the events of pending collectives
+                dumps = [dump(True, with_stacks, False) for dump in self._dump_functions("").values()]
+            traces = map(pickle.loads, dumps)
             entries: dict[str, list[Any]] = {}
             for entry in (entry for trace in traces for entry in trace.get("entries", ())):
                 if not entry["is_p2p"]:
@@ -182,21 +223,41 @@ class FlightRecorder:
         names = dict(world.pg_names)
         ranks = dict(world.pg_group_ranks)
         self._members.update({name: sorted(ranks[group]) for group, name in names.items() if group in ranks})
+        for group, name in names.items():
+            with suppress(AttributeError, RuntimeError):  # a group written in Python has no backends
+                self._backends[name] = {group._get_backend(device).name() for device in group._device_types}
 
-    def _dump_functions(self, suffix: str) -> list[Any]:
+    def _dump_functions(self, suffix: str) -> dict[str, Callable[..., bytes]]:
+        """Return the function that dumps each backend's buffer."""
         if self._has_failed or not self._is_active:
-            return []
+            return {}
         native = sys.modules["torch._C._distributed_c10d"]
-        return [getattr(native, name + suffix) for name in DUMP_FUNCTIONS if hasattr(native, name + suffix)]
+        functions = {
+            backend: getattr(native, name + suffix)
+            for backend, name in DUMP_FUNCTIONS.items()
+            if hasattr(native, name + suffix)
+        }
+        if "gloo" in functions and _takes_backend(functions["gloo"]):
+            # The default backend is always read, because its groups may be gone before they were seen.
+            for backend in sorted({"nccl2"}.union(*self._backends.values()) - functions.keys()):
+                functions[backend] = partial(functions["gloo"], backend=backend)
+        return functions
 
     def _disable(self, error: Exception) -> None:
         self._has_failed = True
-        if os.environ.get("LOCAL_RANK", "0") == "0":
-            print(
-                f"procguard-run: cannot read PyTorch's flight recorder ({error}). Hang detection now "
-                "requires report_progress(), and diagnosis uses only stacks.",
-                file=sys.stderr,
-            )
+        report_gap(
+            f"cannot read PyTorch's flight recorder ({error}). Hang detection now requires "
+            "report_progress(), and diagnosis uses only stacks."
+        )
+
+
+@cache
+def _takes_backend(dump: Callable[..., bytes]) -> bool:
+    try:
+        dump(False, backend="gloo")
+    except TypeError:
+        return False
+    return True
 
 
 def _summarize(entries: list[Any]) -> dict[str, Any]:
@@ -213,7 +274,7 @@ def _summarize(entries: list[Any]) -> dict[str, Any]:
         tensors = ", ".join(f"{dtype}{list(sizes)}" for dtype, sizes in inputs)
         calls[entry["collective_seq_id"]] = {
             "number": entry["collective_seq_id"],
-            "backend": backend,
+            "backend": _library(backend),
             "name": name,
             "tensors": tensors,
             "is_pending": not entry["retired"] and entry["state"] != "completed",
@@ -221,7 +282,7 @@ def _summarize(entries: list[Any]) -> dict[str, Any]:
             "stack": entry.get("frames", []),
         }
         seen.add(name + tensors)
-    ordered = list(calls.values())
+    ordered = [calls[number] for number in sorted(calls)]  # the backends of a group can share one sequence
     at = next((index for index, call in enumerate(ordered) if call["is_pending"]), len(ordered) - 1)
     window = ordered[max(0, at - WINDOW_BEFORE) : at + WINDOW_AFTER]
     for call in window:

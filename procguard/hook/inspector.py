@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any
 from . import gil, waits
 from .exceptions import CollectiveProgress, ExceptionLog, message_of
 from .flight_recorder import FlightRecorder, records_all_backends, uses_nccl
+from .gaps import report_gap
 from .gpus.blocking import NcclBlocking
 from .locations import is_installed
 
@@ -83,6 +84,10 @@ class Inspector:
     def install(self) -> None:
         """Install the crash, exception and exit handlers. Call this before starting any thread."""
         self._threads["gil"] = gil.locate()
+        if self._threads["gil"] is None:
+            report_gap(
+                "cannot read Python's GIL, so a hang's diagnosis cannot name the thread that holds it."
+            )
         self.reopen()
         faulthandler.register(stacks.HOOK_SIGNAL, self._stacks_fd)
         if not faulthandler.is_enabled():

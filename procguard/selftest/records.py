@@ -65,3 +65,5 @@ class Commit(Struct):
     average: list[float] = []
     """A moving average of the fingerprints, which one world declares as a tensor in its state."""
     is_average_on_device: bool = True
+    other_gpus: list[int] = []
+    """The GPUs besides its own on which the worker has a CUDA context."""

@@ -21,6 +21,7 @@ PREEMPTION = "preemption"
 DECLARED_STATE = "declared state"
 WARM_RESTART = "warm restart"
 MISMATCH = "mismatch"
+OTHER_GPUS = "other GPUs"
 TOLERANCE = 1e-3
 """Relative to how far training has moved the weights. Replicas sum gradients in another order than DDP."""
 
@@ -67,6 +68,16 @@ def judge_declared_state(mode: str, commits: Sequence[Commit], reference: Sequen
         if not _is_close(commit.average, averages[commit.step]):
             return Row(mode, DECLARED_STATE, "failed", f"a tensor differs at step {commit.step}")
     return Row(mode, DECLARED_STATE, "ok", "a moving average matches, and is on its device")
+
+
+def judge_other_gpus(mode: str, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:
+    """Fail if a worker has a CUDA context on another rank's GPU, unless it also has without ProcGuard."""
+    expected = {(commit.worker, gpu) for commit in reference for gpu in commit.other_gpus}
+    for commit in commits:
+        for gpu in commit.other_gpus:
+            if (commit.worker, gpu) not in expected:
+                return Row(mode, OTHER_GPUS, "failed", f"worker {commit.worker} has a context on GPU {gpu}")
+    return Row(mode, OTHER_GPUS, "ok", "no worker has an extra CUDA context")
 
 
 def judge_fault(mode: str, fault: Fault, commits: Sequence[Commit], reference: Sequence[Commit]) -> Row:

@@ -34,6 +34,7 @@ from procguard.selftest.results import (
     judge_cost,
     judge_declared_state,
     judge_fault,
+    judge_other_gpus,
     mismatch_problem,
     warm_restart_problem,
 )
@@ -70,9 +71,11 @@ def run_scenario(jobs: Mapping[str, Job], plan: Plan, show: Callable[[str], None
         else:
             yield Row(PLAIN, "compiled", "skipped", f"torch.compile fails without ProcGuard: {error}")
         plan = replace(plan, compile_backend="none")
-    for trial in trials:
+    for mode, trial in zip(modes, trials, strict=True):
         trial.resume_and_measure(plan)
         yield from trial.rows(plain.commits)
+        if len(plan.machine.gpus) > 1 and jobs[mode].commits:
+            yield judge_other_gpus(mode, jobs[mode].commits, plain.commits)
 
 
 class _Trial:

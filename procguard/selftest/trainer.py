@@ -42,6 +42,7 @@ from procguard.selftest.records import (
     Plan,
 )
 from procguard.selftest.workload import Workload
+from procguard.system.cuda_threads import devices_with_context
 from procguard.system.decoding import resolved
 
 WARMUP_STEPS = 5
@@ -88,6 +89,7 @@ class Phases:
         self.state["average"] = average.lerp(average.new_tensor(commit.fingerprint), AVERAGE_WEIGHT)
         commit.average = self.state["average"].tolist()
         commit.is_average_on_device = average.device == self._workload.device
+        commit.other_gpus = [gpu for gpu in devices_with_context() if gpu != self._workload.device.index]
         with open(COMMITS_FILE, "ab") as file:
             file.write(msgspec.json.encode(commit) + b"\n")
         if self._plan.is_fault_run:

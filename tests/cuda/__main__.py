@@ -10,6 +10,7 @@ from tests.cuda.tables import TABLES
 
 if __name__ == "__main__":
     library = emulator.build(sys.prefix)
-    options = "-p", "tests.cuda.tables", "-o", f"testpaths=tests/cuda {' '.join(TABLES)}"
+    plugins = "-p", "tests.cuda.tables", "-p", "tests.cuda.audit"
+    options = *plugins, "-o", f"testpaths=tests/cuda {' '.join(TABLES)}"
     command = [sys.executable, "-m", "pytest", *options, *sys.argv[1:]]
     os.execve(sys.executable, command, os.environ | {"LD_PRELOAD": str(library)})

@@ -7,6 +7,7 @@ step commits, meaning that its update may be applied, only if it succeeded on th
 from __future__ import annotations
 
 import os
+import re
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -17,7 +18,7 @@ import pytest
 import torch
 
 from procguard.adapters.torch import DistributedDataParallel, ProcessGroupGloo, ProcessGroupNCCL
-from procguard.adapters.torch.groups import nccl
+from procguard.adapters.torch.groups import communicators, nccl
 from procguard.adapters.torch.groups.completion import STALL_S
 from procguard.errors import (
     CollectiveAborted,
@@ -195,7 +196,7 @@ def test_two_replicas_on_one_gpu_get_a_duplicate_gpu_error_that_suggests_cuda_vi
         group.allreduce([full(0, 1)]).wait()
 
     errors = str(ranks.outcomes(configure_and_allreduce, groups))
-    assert "Duplicate GPU" in errors and "CUDA_VISIBLE_DEVICES" in errors
+    assert re.search("Duplicate GPU|the same GPU", errors) and "CUDA_VISIBLE_DEVICES" in errors
 
 
 @pytest.mark.skipif(torch.__version__ < "2.14", reason="older releases may report it in the first collective")
@@ -241,6 +242,37 @@ def test_abort_unblocks_group_setup_that_waits_for_a_peer_to_create_its_nccl_com
     first.abort(1)
     assert isinstance(configuring[0].exception(DEADLINE_S), CollectiveAborted)
     release.set()
+
+
+def test_a_survivor_joins_the_next_quorum_while_nccl_still_waits_for_a_dead_peer(ranks, monkeypatch):
+    monkeypatch.setenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", "8")
+    dead, survivor, third = ranks.add(3)
+    has_id, release = threading.Event(), threading.Event()
+
+    def never_connect(store, *_):
+        until(store.num_keys)
+        has_id.set()
+        release.wait(DEADLINE_S)
+        raise RuntimeError("killed")
+
+    def configure(groups, quorum_id, timeout):
+        handles = [group.handle() for group in groups]
+        return [
+            ranks.start(group.configure, handles, groups.index(group), quorum_id, timeout) for group in groups
+        ]
+
+    dead._backend = never_connect
+    first, _ = configure([survivor, dead], 1, timedelta(seconds=8))
+    assert has_id.wait(DEADLINE_S)
+    survivor.abort(1)
+    assert isinstance(first.exception(DEADLINE_S), CollectiveAborted)
+    assert not communicators._environment_lock.locked()
+    for configuring in configure([survivor, third], 2, LONG):
+        configuring.result(DEADLINE_S)
+    release.set()
+    values = [full(1, 1), full(2, 2)]  # neither GPU has its rank's number
+    assert ranks.reduce([survivor, third], [[each] for each in values]) == [True, True]
+    assert [each.tolist() for each in values] == [[3, 3], [3, 3]]
 
 
 def test_allreduce_fails_on_both_ranks_if_they_are_at_different_training_steps(ranks):

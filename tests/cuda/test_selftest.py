@@ -15,3 +15,4 @@ def test_the_selftest_passes(gpus, tmp_path, monkeypatch):
     code, report = selftest(tmp_path, "--compile-backend=none", trainer="tests.cuda.selftest_trainer")
     assert (code, report["gpus"]) == (0, ["Emulated GPU"] * gpus)
     assert {each["check"] for each in report["checks"] if each["status"] != "ok"} == {"compiled"}
+    assert sum(each["check"] == "other GPUs" for each in report["checks"]) == (3 if gpus > 1 else 0)

@@ -35,6 +35,8 @@ def main(directory: Path, rank: int, address: str, timeout_s: float) -> None:
     if interface := interface_of(address, local_interfaces()):
         os.environ.setdefault(GLOO_INTERFACES, interface)
     has_nccl = torch.cuda.is_available() and dist.is_nccl_available()
+    # Without this, PyTorch 2.15 and later would bind NCCL to the GPU that has the rank's number.
+    os.environ["LOCAL_RANK"] = "0"
     values = torch.full((ELEMENTS,), rank + 1.0, device="cuda" if has_nccl else "cpu")
     server = None if rank else dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
     backend = "nccl" if has_nccl else "gloo"

@@ -26,6 +26,7 @@ _COMMUNICATION_ERROR = re.compile(
     r"\A(Dist(Network|Backend|Store)Error|ReplicaGroupLost|CollectiveError|QuorumTimeout):"
     r"(?!.*failed to (listen|bind))"
     r"|\ARuntimeError: .*(gloo/transport|Gloo connectFullMesh|NCCL communicator was aborted|monitoredBarrier)"
+    r"|\ARuntimeError: (NCCL [\w ]+(Error|failed|timed out)|Failed to initialize NCCL communicator)"
     r"|\ARuntimeError: (Operation timed out!|Wait timeout|Socket Timeout)"
 )
 _QUEUE_OR_FUTURE_FILES = re.compile(r"/queue\.py|/concurrent/futures/")

@@ -127,6 +127,8 @@ class Formation:
         self._request_count = 0
         self._last_checked_quorum: Quorum | None = None
         self._configured_quorum_id = 0
+        self._failed_connections = 0
+        """How often in a row the process group has failed to connect to peers."""
         self._rank = membership.group_rank
         self._comparison = DirectComparison(machine, membership, pg, abort, phases)
         stall_timeout = self._options.timeout * STALL_FRACTION
@@ -316,6 +318,8 @@ class Formation:
             self._failed_to_connect(current, quorum, error)
             return _Connection.FAILED
         self._configured_quorum_id = quorum_id
+        if len(handles) > 1:
+            self._failed_connections = 0
         self.checks_steps = all_check_steps(quorum)
         self.compares_directly = all_compare(quorum)
         return _Connection.READY
@@ -340,8 +344,11 @@ class Formation:
         ranks = sorted({*error.silent_ranks}) if isinstance(error, CollectiveTimeout) else []
         silent = [quorum.participants[rank].replica_id for rank in ranks]
         self._recorder.fail(classify_error(error, from_training_loop=False), error, silent)
+        self._failed_connections += 1
         if current.fail(error):
-            _log.log(recovery_level(error), "Step %d will not commit: %s", self._state.progress.step, error)
+            # A peer's crash explains one such failure, which the launcher reports. It does not explain more.
+            level = logging.WARNING if self._failed_connections == 2 else recovery_level(error)
+            _log.log(level, "Step %d will not commit: %s", self._state.progress.step, error)
 
     def _adopt_and_heal(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
         """Use ``quorum`` for the round, and send or fetch the state as ``plan`` requires."""

@@ -84,9 +84,12 @@ class StepRecorder:
 
         Only the most specific error (the highest ``Failure`` value) is kept. However, a failure to fetch a
         peer's state (``Failure.HEAL``) is never overwritten, because later errors are its consequence.
+        An error of ProcGuard's that follows from a failed collective keeps that cause in its text.
         """
         with self._lock:
             if failure > self._failure and self._failure is not Failure.HEAL:
+                if failure is Failure.LOCAL and isinstance(error, ProcGuardError) and self._error:
+                    error = ProcGuardError(f"{error} ({self._error})")
                 self._failure = failure
                 self._error = describe(error)
             self._silent_peers = self._silent_peers or tuple(silent_peers[:SILENT_PEERS_MAX])

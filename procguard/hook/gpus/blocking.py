@@ -10,10 +10,15 @@ from __future__ import annotations
 import sys
 import threading
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..wait_counts import is_main_thread_parked
 from ..waits import C10D
+
+if TYPE_CHECKING:
+    from procguard.system import cuda_threads
+else:
+    from .. import cuda_threads
 
 
 class NcclBlocking:
@@ -56,11 +61,15 @@ class NcclBlocking:
         An asynchronous collective runs in a side stream, and so proves nothing. Before PyTorch 2.8, all
         collectives do, and the result is always False.
         """
-        torch = sys.modules["torch"]
-        # A query of any other device would create a context on it.
-        devices = list(filter(torch._C._cuda_hasPrimaryContext, range(torch.cuda.device_count())))
-        busy = [device for device in devices if not torch.cuda.default_stream(device).query()]
-        return len(busy) == 1 and all(stream.query() for device in devices for stream in self._pool(device))
+        cuda = sys.modules["torch"].cuda
+        busy = 0
+        for device in cuda_threads.devices_with_context():  # a query would create a context on any other
+            with cuda_threads.on_device(device):
+                if not all(_is_idle(stream) for stream in self._pool(device)):
+                    return False
+                if not cuda.default_stream(device).query():
+                    busy += 1
+        return busy == 1
 
     def _pool(self, device: int) -> set[Any]:
         """Return PyTorch's side streams. It hands out those of each priority in turn."""
@@ -73,6 +82,13 @@ class NcclBlocking:
                     streams.add(stream)
             self._side_streams[device] = streams
         return self._side_streams[device]
+
+
+def _is_idle(stream: Any) -> bool:
+    cuda = sys.modules["torch"].cuda
+    with cuda.stream(stream):
+        # Querying a stream that captures a graph would invalidate the capture.
+        return not cuda.is_current_stream_capturing() and bool(stream.query())
 
 
 def _may_wait_for_device(frame: FrameType) -> bool:

@@ -83,6 +83,8 @@ struct ncclComm {
   Mesh bootstrap{aborted}, network{aborted};
   bool is_connected[2] = {};  // for small and for large messages
   LaunchOrder order;
+  std::string id;
+  int splits = 0;
 
   // ncclGroupEndInternal (src/group.cc) runs each call on a nonblocking communicator in a new thread, and
   // the state is ncclInProgress until that is done.
@@ -111,11 +113,12 @@ struct ncclComm {
 
   // initTransportsRank (src/init.cc) waits for all ranks, and rejects two on one device.
   ncclResult_t initialize(const std::string& name) {
+    id = name;
     if (!bootstrap.connect(name + "-bootstrap", rank, size) || !network.connect(name, rank, size)) return ncclInternalError;
     auto devices = gather_on_host(node() * emulator::DEVICE_COUNT + physical(device));
     if (devices.empty()) return ncclInternalError;
     if (std::count(devices.begin(), devices.end(), devices[rank]) == 1) return ncclSuccess;
-    last_warning = "Duplicate GPU detected";
+    last_warning = NCCL_MINOR < 30 ? "Duplicate GPU detected" : "Multiple Ranks are using the same GPU/Partition.";
     return ncclInvalidUsage;
   }
 
@@ -281,6 +284,31 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* created, int size, ncclUniqueId 
   return comm->call([comm, id] { return comm->initialize(id.internal); });
 }
 
+// commGetSplitInfo (src/init.cc): all ranks of the parent exchange their colors, and each color is sorted by key.
+ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* created, ncclConfig_t* config) {
+  auto colors = parent->gather_on_host(color), keys = parent->gather_on_host(key);
+  auto id = parent->id + "." + std::to_string(parent->splits++) + "." + std::to_string(color);
+  *created = nullptr;
+  if (colors.empty() || keys.empty()) return ncclInternalError;
+  if (color == NCCL_SPLIT_NOCOLOR) return ncclSuccess;
+  int rank = 0, size = 0;
+  for (int peer = 0; peer < parent->size; peer++) {
+    if (colors[peer] != color) continue;
+    size++;
+    if (std::pair(keys[peer], peer) < std::pair(key, parent->rank)) rank++;
+  }
+  *created = new ncclComm{rank, size, parent->device, config ? config->blocking != 0 : parent->blocking};
+  return (*created)->initialize(id);
+}
+
+// Registering a buffer only makes transfers faster.
+ncclResult_t ncclCommRegister(const ncclComm_t, void* buffer, size_t, void** handle) {
+  *handle = buffer;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommDeregister(const ncclComm_t, void*) { return ncclSuccess; }
+
 // src/init.cc: the state of the last call takes precedence over the network's. For a null communicator, which
 // PyTorch passes after an abort, PtrCheck (src/misc/argcheck.cc) logs a warning and leaves `state` unchanged.
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* state) {
@@ -392,6 +420,11 @@ ncclResult_t ncclGather(const void* input, void* output, size_t count, ncclDataT
 ncclResult_t ncclScatter(const void* input, void* output, size_t count, ncclDataType_t type, int root, ncclComm_t comm,
                          cudaStream_t stream) {
   return copy(comm, stream, input, output, count, type, {root, ALL_RANKS, true});
+}
+
+ncclResult_t ncclAlltoAll(const void* input, void* output, size_t count, ncclDataType_t type, ncclComm_t comm,
+                          cudaStream_t stream) {
+  return copy(comm, stream, input, output, count, type, {ALL_RANKS, ALL_RANKS, true});
 }
 
 ncclResult_t ncclSend(const void* input, size_t count, ncclDataType_t type, int peer, ncclComm_t comm, cudaStream_t stream) {

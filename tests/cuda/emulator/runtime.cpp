@@ -15,12 +15,15 @@
 #include <memory>
 #include <optional>
 #include <thread>
+#include <utility>
 #include <vector>
 
+#include "audit.h"
 #include "stream.h"
 
 using emulator::DEVICE_COUNT;
 using emulator::Position;
+using emulator::python_function;
 using emulator::Stream;
 
 // Read and written from Python; see __init__.py.
@@ -69,19 +72,28 @@ Registry& registry() {
 // The driver is initialized by the first query for devices, and a device's context by its first use.
 std::atomic<bool> is_initialized{false};
 std::atomic<bool> has_context[DEVICE_COUNT];
+std::atomic<int> contexts{0};
 
 void create_context(int device) {
   is_initialized = true;
-  has_context[device] = true;
+  if (!has_context[device].exchange(true) && contexts++) emulator::record_finding("A second context", device);
 }
 
 // Both belong to the calling host thread (cudaSetDevice, cudaGetLastError).
 thread_local int current_device = 0;
 thread_local cudaError_t last_error = cudaSuccess;
 
-template <class Signature>
-Signature* python_function(const char* name) {
-  return reinterpret_cast<Signature*>(dlsym(RTLD_DEFAULT, name));
+thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
+
+// For the calls that need a context on the current device, and that are "potentially unsafe" while another
+// thread captures a graph (cudaThreadExchangeStreamCaptureMode).
+void audit_call() {
+  if (!emulator::is_background_thread()) return;
+  create_context(current_device);
+  thread_local bool is_recorded = false;
+  if (capture_mode == cudaStreamCaptureModeGlobal && !std::exchange(is_recorded, true)) {
+    emulator::record_finding("A background thread could invalidate a graph capture", current_device);
+  }
 }
 
 // Emulated kernels run Python, so the host cannot keep the GIL while it waits for them.
@@ -94,6 +106,7 @@ void wait_on_host(Position position) {
 }
 
 cudaError_t synchronize(Position position) {
+  audit_call();
   host_synchronizations++;
   wait_on_host(position);
   return cudaSuccess;
@@ -123,6 +136,7 @@ cudaError_t forget(void* pointer) {
 
 // cudaMalloc: "The memory is not cleared." All bits set is NaN in every floating-point type.
 cudaError_t allocate(void** pointer, size_t bytes, cudaMemoryType type) {
+  audit_call();
   create_context(current_device);
   if (posix_memalign(pointer, 512, bytes)) return cudaErrorMemoryAllocation;
   std::memset(*pointer, -1, bytes);
@@ -186,6 +200,7 @@ Position Stream::end() {
 
 void Stream::run() {
   current_device = device;
+  emulator::is_stream_thread = true;
   std::unique_lock lock(mutex_);
   while (true) {
     while (kernels_.empty()) changed_.wait(lock);
@@ -214,6 +229,7 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
 }
 
 cudaError_t cudaStreamQuery(cudaStream_t handle) {
+  audit_call();
   return Stream::of(handle).end().is_reached() ? cudaSuccess : cudaErrorNotReady;
 }
 
@@ -272,7 +288,10 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t handle, uns
   return cudaEventRecord(event, handle);
 }
 
-cudaError_t cudaEventQuery(cudaEvent_t event) { return event->position.is_reached() ? cudaSuccess : cudaErrorNotReady; }
+cudaError_t cudaEventQuery(cudaEvent_t event) {
+  audit_call();
+  return event->position.is_reached() ? cudaSuccess : cudaErrorNotReady;
+}
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) { return synchronize(event->position); }
 
@@ -292,7 +311,10 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t handle, cudaEvent_t event, unsigned
 
 cudaError_t cudaStreamBeginCapture(cudaStream_t, cudaStreamCaptureMode) { return not_supported(); }
 
-cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
+  std::swap(*mode, capture_mode);
+  return cudaSuccess;
+}
 
 cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status) {
   return answer(status, cudaStreamCaptureStatusNone);
@@ -318,12 +340,17 @@ cudaError_t cudaFree(void* pointer) { return release(pointer); }
 cudaError_t cudaFreeHost(void* pointer) { return release(pointer); }
 
 cudaError_t cudaHostRegister(void* pointer, size_t bytes, unsigned) {
+  audit_call();
+  create_context(current_device);
   if (pinning_fails) return last_error = cudaErrorMemoryAllocation;
   pinned_bytes += bytes;
   return remember(pointer, bytes, cudaMemoryTypeHost);
 }
 
-cudaError_t cudaHostUnregister(void* pointer) { return forget(pointer); }
+cudaError_t cudaHostUnregister(void* pointer) {
+  audit_call();
+  return forget(pointer);
+}
 
 cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void* pointer) {
   auto found = allocation_at(pointer).value_or(Allocation{0, cudaMemoryTypeUnregistered, 0});
@@ -390,7 +417,18 @@ cudaError_t cudaGetLastError() {
   return error;
 }
 
-// --- the driver, which PyTorch only asks whether a context exists ---
+// --- the driver ---
+
+CUresult cuThreadExchangeStreamCaptureMode(CUstreamCaptureMode* mode) {
+  *mode = CUstreamCaptureMode(std::exchange(capture_mode, cudaStreamCaptureMode(*mode)));
+  return CUDA_SUCCESS;
+}
+
+CUresult cuStreamCreate(CUstream* handle, unsigned flags) {
+  if (flags != CU_STREAM_NON_BLOCKING) return CUDA_ERROR_NOT_SUPPORTED;
+  cudaStreamCreateWithPriority(handle, flags, 0);
+  return CUDA_SUCCESS;
+}
 
 CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned* flags, int* is_active) {
   answer(flags, 0);

@@ -12,7 +12,6 @@ import os
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import cache
 from typing import Any
 
 import torch
@@ -21,6 +20,7 @@ from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.host_pages import map_populated
 from procguard.snapshots.format import Chunk
 from procguard.snapshots.slots import Slot
+from procguard.system.cuda_threads import in_stream, on_device, on_used_device, private_stream
 
 RESERVED_METADATA_BYTES = 64 << 10
 SLACK_BYTES_MIN = 128 << 10
@@ -61,7 +61,8 @@ class Buffer:
             raise MemoryError(str(error)) from None
         self._wants_pinning = pin_memory
         if pin_memory:
-            self._pin(self._whole)
+            with on_used_device():
+                self._pin(self._whole)
 
     def arrange(self, chunks: tuple[Chunk, ...]) -> None:
         """Create the views. Only a chunk that stays in its place keeps its view and its content ID."""
@@ -102,8 +103,13 @@ class Buffer:
             with suppress(RuntimeError):
                 torch.ones(1, device="cuda")
             return
-        self._unpin = unpin = weakref.finalize(self, lambda: runtime.cudaHostUnregister(whole.data_ptr()))
+        self._unpin = unpin = weakref.finalize(self, _unpin, whole)
         unpin.atexit = False
+
+
+def _unpin(whole: torch.Tensor) -> None:
+    with on_used_device():  # the garbage collector may call this on any thread
+        torch.cuda.cudart().cudaHostUnregister(whole.data_ptr())
 
 
 class Copy:
@@ -137,11 +143,12 @@ class Copy:
                     internals.copy_all(targets, sources)
                     continue
                 stream = side_stream(device)
-                with torch.cuda.stream(stream):
+                with in_stream(stream):
                     stream.wait_event(self._events[device])
                     internals.copy_all(targets, sources, non_blocking=True)
         for device in self._events:
-            side_stream(device).synchronize()
+            with on_device(device):
+                side_stream(device).synchronize()
 
 
 class Versions:
@@ -157,6 +164,5 @@ class Versions:
         ]
 
 
-@cache
 def side_stream(device: torch.device) -> Any:
-    return torch.cuda.Stream(device)
+    return private_stream(device.index, "snapshots")

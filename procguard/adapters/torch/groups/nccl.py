@@ -15,14 +15,11 @@ The process group in ``group`` creates the backend and calls ``connect``, on a b
 from __future__ import annotations
 
 import logging
-import math
-import os
 import threading
 import time
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import nullcontext
-from datetime import timedelta
 from functools import cache, partial
 from typing import Any
 
@@ -30,9 +27,9 @@ import torch
 import torch.distributed as dist
 
 from procguard.adapters.collective.fenced_group import QuorumConfig
-from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
-from procguard.adapters.torch.groups.backends import allreduce_options, timeout_error
+from procguard.adapters.torch.groups.backends import timeout_error
+from procguard.adapters.torch.groups.communicators import new_communicator
 from procguard.adapters.torch.groups.completion import (
     CompletionWatcher,
     OnComplete,
@@ -44,27 +41,12 @@ from procguard.adapters.torch.groups.completion import (
 from procguard.adapters.torch.groups.payload import Payload
 from procguard.adapters.torch.groups.quorum import WaitHandles
 from procguard.errors import CollectiveAborted
+from procguard.system.cuda_threads import on_device, private_stream
 from procguard.system.threads import JobThread
 
-TORCH_TIMEOUT = timedelta(days=365)
-"""Effectively disables PyTorch's timeout, because ProcGuard enforces its own."""
 LAUNCH_GRACE_S = 2.0
 """How long an abort waits for a launch, which takes longer only if a peer fails while NCCL is connecting."""
-WITHOUT_WATCHDOG = {
-    "TORCH_NCCL_BLOCKING_WAIT": "1",
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    # Make PyTorch cache CUDA events instead of freeing them. Without a watchdog, PyTorch's flight recorder
-    # would keep dangling pointers to the freed events.
-    "TORCH_NCCL_CUDA_EVENT_CACHE": "1",
-}
-"""Environment variables that select blocking-wait mode, in which PyTorch starts no NCCL watchdog.
 
-Disabling async error handling is not enough. After a network error, the watchdog would still set a
-process-wide flag that makes the default group's heartbeat monitor kill the process.
-They are set only while a communicator is created, so that other process groups are unaffected.
-"""
-
-_environment_lock = threading.Lock()
 _idle_launchers: list[JobThread] = []
 """Reused, because in PyTorch 2.6 a ``Work`` corrupts memory if it outlives the thread that created it."""
 _find_dec_pending_event_queries = cache(internals.find_dec_pending_event_queries)
@@ -83,21 +65,16 @@ class NcclBackend:
         barrier: Callable[[], object],
         waiting: Waiting,
     ) -> None:
-        # Shorten PyTorch's 30-minute wait for NCCL initialization, which holds a lock that abort() needs.
-        os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout_s)))
-        options = internals.nccl_options(TORCH_TIMEOUT)
-        options.config.blocking = False
         self._config = config
         self._timeout_s = timeout_s
         self._device = device
         self._barrier = barrier
         self._waiting = waiting
-        with torch.cuda.device(device), _environment_lock, replaced(os.environ, WITHOUT_WATCHDOG):
-            self._nccl = dist.ProcessGroupNCCL(store, config.rank, config.world_size, options)
+        with on_device(device):
+            self._communicator = new_communicator(store, config, timeout_s, device)
             self._completion_stream = torch.cuda.Stream(device)
-            # Completion callbacks need their own stream, or they would queue behind collectives. A
-            # high-priority stream cannot be the same as NCCL's stream, which has default priority.
-            self._result_stream = torch.cuda.Stream(device, priority=-1)
+            # Completion callbacks need their own stream, or they would queue behind collectives.
+            self._result_stream = private_stream(device.index, "results")
         self._closed: Future[Any] = Future()
         self._communicator_lock = threading.Lock()
         """Serializes collective launches, status polls and the abort, which race in PyTorch:
@@ -112,12 +89,12 @@ class NcclBackend:
             self._launcher = _idle_launchers.pop()
         except IndexError:
             self._launcher = JobThread("procguard-nccl-launch")
-        self._watcher = CompletionWatcher("procguard-nccl", partial(torch.cuda.set_device, device), waiting)
+        self._watcher = CompletionWatcher("procguard-nccl", device, waiting)
 
     def connect(self) -> None:
         try:
-            with torch.cuda.device(self._device):
-                self._nccl.eager_connect_single_device(self._device)
+            with on_device(self._device):
+                self._communicator.connect()
         finally:
             if self._closed.done():  # close() may have run before there was a communicator to abort
                 self._abort()
@@ -159,13 +136,12 @@ class NcclBackend:
         self._launcher.call(partial(_idle_launchers.append, self._launcher))
 
     def _abort(self) -> None:
-        with interpreter_exit.delay():
-            torch.cuda.set_device(self._device)
+        with interpreter_exit.delay(), on_device(self._device):
             if self._communicator_lock.acquire(timeout=LAUNCH_GRACE_S):
                 # This only waits for a running launch or poll. The closed backend starts no new one.
                 self._communicator_lock.release()
             try:
-                self._nccl.abort()
+                self._communicator.abort()
             except RuntimeError as error:
                 _log.warning("Aborting the NCCL communicator of %s failed: %s", self._config, error)
 
@@ -178,13 +154,12 @@ class NcclBackend:
         done: torch.cuda.Event,
     ) -> None:
         """Queue the kernels on the caller's ``stream``, and watch them. Runs on the launching thread."""
-        with interpreter_exit.delay(), self._watcher.launching():
-            torch.cuda.set_device(self._device)
+        with interpreter_exit.delay(), self._watcher.launching(), on_device(self._device):
             works = []
             with self._communicator_lock, torch.cuda.stream(stream):
                 self._check_open()
                 for flat in payload.flats:
-                    works.append(self._nccl.allreduce([flat], allreduce_options(payload.op)))
+                    works.append(self._communicator.allreduce(flat, payload.op))
                     # In PyTorch 2.6, CUDA graph capture blocks until the count of pending collectives is
                     # zero. Decrementing it is normally the watchdog's job.
                     if (decrement := _find_dec_pending_event_queries()) is not None:
@@ -223,7 +198,7 @@ class NcclBackend:
             for work in works:
                 if not work.is_completed():
                     return timeout_error(self._config, self._timeout_s)
-                work.wait()  # raises NCCL's error, if there is one
+                self._communicator.finish(work)
         return None
 
     def _deliver(self, on_complete: OnComplete, problem: Exception | None) -> None:

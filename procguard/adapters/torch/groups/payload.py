@@ -15,6 +15,7 @@ from torch.distributed import ReduceOp
 from procguard.adapters.collective.fenced_group import BufferPool
 from procguard.client.healing.device import finish_writes
 from procguard.errors import UsageError
+from procguard.system.cuda_threads import on_device
 
 OPS = {"sum": ReduceOp.SUM, "avg": ReduceOp.SUM, "max": ReduceOp.MAX, "min": ReduceOp.MIN}
 """Gloo has no AVG, so "avg" maps to SUM. ``Payload`` divides the result afterward."""
@@ -101,16 +102,17 @@ class Payload:
 
     def deliver(self) -> list[Any]:
         """Write the reduced values into the caller's tensors, and return them. Call this only once."""
-        with torch.no_grad():
+        gpu = next((buffer.device for buffer in self._buffers if buffer.is_cuda), None)
+        with torch.no_grad(), on_device(gpu):
             if self._divisor != 1:
                 for flat in self.flats:
                     flat.div_(self._divisor, rounding_mode=None if flat.is_floating_point() else "floor")
             for _, tensors, flat in self._copied:
                 for target, part in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
                     target.copy_(part.view(target.shape))
-        if not self.is_in_place:
-            # Wait for the CUDA kernels above, because another thread may read the result on any stream.
-            finish_writes(self._buffers)
+            if not self.is_in_place:
+                # Wait for the CUDA kernels above, because another thread may read the result on any stream.
+                finish_writes(self._buffers)
         for kind, _, flat in self._copied:
             self._pool.release(kind, flat.numel(), flat)
         return self._buffers

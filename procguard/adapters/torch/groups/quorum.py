@@ -135,7 +135,7 @@ class TorchQuorum(GroupQuorum):
 
 def backend_error(what: str, error: BaseException, config: QuorumConfig) -> CollectiveError:
     text = f"{what}: {short_error_message(error)}"
-    if "Duplicate GPU" in text:
+    if "Duplicate GPU" in text or "using the same GPU" in text:  # the wording depends on NCCL's version
         fix = "give each replica its own GPUs with CUDA_VISIBLE_DEVICES, or pass pg=ProcessGroupGloo()"
         return DeviceConflict(f"{text}; {fix}", config.quorum_id)
     return CollectiveError(text, config.quorum_id)
@@ -144,6 +144,6 @@ def backend_error(what: str, error: BaseException, config: QuorumConfig) -> Coll
 def short_error_message(error: BaseException) -> str:
     """Return an error's message without PyTorch's stack trace, source paths and advice."""
     text = (str(error).strip().splitlines() or [type(error).__name__])[0].partition(" This is typically ")[0]
-    if reason := str(error).partition("Last error:")[2].strip():  # NCCL appends the root cause here
-        text += f": {reason.splitlines()[0]}"
+    if reason := re.search(r"Last [Ee]rror:\s*(\S.*)", str(error)):  # NCCL appends the root cause here
+        text = f"{text.rstrip()}: {reason[1]}"
     return re.sub(r"^\[[^\]]*\.(cpp|cc|h|hpp):[0-9]+\] *", "", text)

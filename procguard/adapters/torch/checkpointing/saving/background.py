@@ -18,6 +18,7 @@ from procguard.adapters.torch.checkpointing.buffers import Versions, side_stream
 from procguard.adapters.torch.checkpointing.capture import Capture
 from procguard.adapters.torch.state.digests import digest_on, digests
 from procguard.errors import CheckpointError
+from procguard.system.cuda_threads import in_stream
 
 OVERLAPPED_BYTES_MIN = 1 << 20
 
@@ -66,6 +67,6 @@ def _digest_of_copy(copy: torch.Tensor, device: torch.device) -> bytes:
     The next update waits for this, so it uses the tensor's GPU if that has memory to spare.
     """
     if device.type == "cuda":
-        with suppress(torch.OutOfMemoryError), torch.cuda.stream(side_stream(device)):
+        with suppress(torch.OutOfMemoryError), in_stream(side_stream(device)):
             return digest_on(device, copy)
     return digests([copy])[0]
