@@ -15,11 +15,15 @@ ALL_COMPILED := $(VENV)/.all-compiled
 LATE_IMPORTS := torch._dynamo, torch.distributed.checkpoint, torch.distributed.fsdp, torch.distributed.run
 # The pip arguments that install PyTorch, for example with the --index-url of a CPU-only build.
 TORCH ?= torch==2.13.0
-TORCH_VERSIONS ?= 2.6 2.7 2.8 2.9 2.10 2.11 2.12 2.13 2.14
+TORCH_VERSIONS ?= 2.6 2.7 2.8 2.9 2.10 2.11 2.12 2.13 2.14 2.15 2.16
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
+PINNED := --constraint constraints/tests.txt
+REQUIREMENTS := pyproject.toml constraints/tests.txt
 PEERS := .venv-peers
 OLDEST := .venv-oldest
+NEWEST := .venv-newest
 CUDA := .venv-cuda
+CUDA_LEGACY := .venv-cuda-legacy
 # Python 3.10 if it is installed, directly or with pyenv.
 OLDEST_PYTHON ?= $(shell PYENV_VERSION=3.10 python3.10 -c 'import sys; print(sys.executable)' 2>/dev/null || echo $(PYTHON))
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and f"ProcGuard needs Python 3.10 or newer; {sys.executable} is {sys.version.split()[0]}. Run PYTHON=python3.11 make ...")'
@@ -35,8 +39,8 @@ demo: $(READY) ## Train four replicas, kill one, and watch the job recover
 example: $(VENV)/.example-ready ## Fine-tune a model through a kill, and compare its weights with torchrun's
 	$(BIN)/python examples/compare_with_torchrun.py
 
-$(VENV)/.example-ready: pyproject.toml $(TORCH_READY)
-	$(BIN)/python $(PIP_INSTALL) --editable '.[transformers]'
+$(VENV)/.example-ready: $(REQUIREMENTS) $(TORCH_READY)
+	$(BIN)/python $(PIP_INSTALL) $(PINNED) --editable '.[transformers]'
 	touch $@
 
 help: ## List the targets
@@ -76,7 +80,7 @@ test-without-torch: ## Run the demo from an installation without PyTorch
 	@$(CHECK_PYTHON)
 	set -e; directory=$$(mktemp -d); trap 'rm -rf "$$directory"' EXIT; \
 		$(PYTHON) -m venv "$$directory"; \
-		"$$directory/bin/python" $(PIP_INSTALL) '.[demo]'; \
+		"$$directory/bin/python" $(PIP_INSTALL) $(PINNED) '.[demo]'; \
 		cd "$$directory"; \
 		bin/python -c 'import importlib.util as u; assert not u.find_spec("torch"), "the core installed PyTorch"'; \
 		bin/procguard demo
@@ -109,6 +113,32 @@ $(OLDEST)/.ready: pyproject.toml .ci/oldest.py
 		--build-constraint $(OLDEST)/pins.txt --editable '.[lightning,transformers,test]'
 	touch $@
 
+# What a new user gets today, so the environment is never reused. Needs micromamba and g++, and downloads 3 GB.
+.PHONY: test-newest
+test-newest: ## Test the adapters and the emulator with the newest Python and packages
+	rm -rf $(NEWEST)
+	micromamba create --quiet --yes --prefix "$(abspath $(NEWEST))" --override-channels --channel conda-forge python pip
+	$(NEWEST)/bin/python $(PIP_INSTALL) uv
+	$(NEWEST)/bin/uv pip install --quiet --python $(NEWEST) --requirement constraints/integrations.in \
+		--editable '.[bucket,lightning,test,transformers]'
+	$(NEWEST)/bin/python -c 'import sys, $(LATE_IMPORTS); print("Python", sys.version, "PyTorch", torch.__version__)'
+	PATH="$(abspath $(NEWEST))/bin:$$PATH" python -m pytest -q $(PARALLEL) -m 'not alone' tests/adapters tests/hook
+	$(NEWEST)/bin/python -m tests.cuda -q $(PARALLEL)
+
+# PyTorch and what it pins are left out, because they depend on the build. So is the URL of the package index.
+# torchft stays at its declared lower bound, which test-oldest does not cover.
+UPGRADE ?= --upgrade
+COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.10 --no-annotate $(UPGRADE) \
+	--custom-compile-command 'make constraints'
+.PHONY: constraints
+constraints: ## Pin the tests' packages to their newest versions (UPGRADE= keeps existing pins)
+	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(BIN)/python $(PIP_INSTALL) uv
+	printf '%s\n' $(firstword $(TORCH)) torchft-nightly==2026.10.26 | $(COMPILE) --all-extras \
+		pyproject.toml constraints/integrations.in - --output-file constraints/tests.txt
+	sed -i -E '/^nvidia-ml-py=/b; /^(torch|triton|sympy|(cuda|nvidia)-[a-z0-9-]+)==/d' constraints/tests.txt
+	$(COMPILE) constraints/trackers.in --output-file constraints/trackers.txt
+
 check: lint test ## Run lint and test, before you submit a change
 
 # About three hours, on an idle machine. ONLY=quorum runs one benchmark, and ONLY=one_world.step one part.
@@ -126,6 +156,7 @@ nemesis: $(INTEGRATIONS_READY) ## Inject seeded faults into real jobs (needs roo
 # PART=one-world runs one part. SEED=n repeats the inputs of the fuzzers and nemesis.
 release-check: $(ALL_COMPILED) ## Run every test that CI leaves out, the fuzzers and nemesis (needs root)
 	$(if $(filter cuda,$(or $(PART),cuda)),$(MAKE) $(CUDA)/.ready)
+	$(if $(filter cuda-legacy,$(or $(PART),cuda-legacy)),$(MAKE) $(CUDA_LEGACY)/.ready)
 	$(BIN)/python -m tests.release_check $(PART) $(SEED:%=--seed=%)
 
 # The CUDA build of PyTorch, on an emulator of the CUDA runtime and NCCL. Needs g++, but no GPU.
@@ -134,16 +165,20 @@ test-cuda: $(CUDA)/.ready ## Test the CUDA paths on an emulator
 	$(CUDA)/bin/python -m tests.cuda -q $(PARALLEL)
 	$(CUDA)/bin/python -m pytest -q tests/adapters/torch/test_internals.py
 
-$(CUDA)/.torch-ready:
+$(CUDA)/.torch-ready: constraints/requirements-emulator.txt
+$(CUDA)/.torch-ready: CUDA_TORCH := --requirement constraints/requirements-emulator.txt
+# The last release whose default is the legacy NCCL backend.
+$(CUDA_LEGACY)/.torch-ready: CUDA_TORCH := torch==2.14.1
+$(CUDA)/.torch-ready $(CUDA_LEGACY)/.torch-ready:
 	@$(CHECK_PYTHON)
-	@echo 'Setting up $(CUDA), once. The CUDA build of PyTorch takes about 6 GB.'
-	test -x $(CUDA)/bin/python || $(PYTHON) -m venv $(CUDA)
-	$(CUDA)/bin/python $(PIP_INSTALL) torch==2.14.1
+	@echo 'Setting up $(@D), once. The CUDA build of PyTorch takes about 6 GB.'
+	test -x $(@D)/bin/python || $(PYTHON) -m venv $(@D)
+	$(@D)/bin/python $(PIP_INSTALL) $(PINNED) $(CUDA_TORCH)
 	touch $@
 
-$(CUDA)/.ready: pyproject.toml $(CUDA)/.torch-ready
-	$(CUDA)/bin/python $(PIP_INSTALL) hypothesis pytest pytest-xdist --editable '.[lightning,transformers]'
-	-$(CUDA)/bin/python -c 'import $(LATE_IMPORTS), procguard.adapters.lightning, procguard.adapters.transformers'
+$(CUDA)/.ready $(CUDA_LEGACY)/.ready: %/.ready: $(REQUIREMENTS) %/.torch-ready
+	$(@D)/bin/python $(PIP_INSTALL) $(PINNED) hypothesis pytest pytest-xdist --editable '.[lightning,transformers]'
+	-$(@D)/bin/python -c 'import $(LATE_IMPORTS), procguard.adapters.lightning, procguard.adapters.transformers'
 	touch $@
 
 # The process group contract, with killed peers. The NCCL cases need three GPUs and are skipped without them.
@@ -160,10 +195,10 @@ docs: $(VENV)/.docs-ready ## Build the manual in build/docs
 	$(BIN)/python -m sphinx --quiet --fresh-env --fail-on-warning docs build/docs
 	@echo 'Open build/docs/index.html'
 
-$(VENV)/.docs-ready: pyproject.toml
+$(VENV)/.docs-ready: $(REQUIREMENTS)
 	@$(CHECK_PYTHON)
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python $(PIP_INSTALL) --editable '.[docs]'
+	$(BIN)/python $(PIP_INSTALL) $(PINNED) --editable '.[docs]'
 	touch $@
 
 lint: $(READY) ## Check formatting, lint rules, imports and types
@@ -177,15 +212,16 @@ format: $(READY) ## Apply the automatic fixes
 	$(BIN)/ruff check --fix .
 
 clean: ## Remove the virtual environments, builds and caches
-	rm -rf $(VENV) $(PEERS) $(OLDEST) $(CUDA) build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis *.egg-info
+	rm -rf $(VENV) $(PEERS) $(OLDEST) $(NEWEST) $(CUDA) $(CUDA_LEGACY)
+	rm -rf build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis *.egg-info
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
 # Stale when the dependencies change. The interpreter is checked first, because pip says it less clearly.
-$(READY): pyproject.toml
+$(READY): $(REQUIREMENTS)
 	@$(CHECK_PYTHON)
 	@echo 'Setting up $(VENV): about a minute, once.'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python $(PIP_INSTALL) --editable '.[dev]'
+	$(BIN)/python $(PIP_INSTALL) $(PINNED) --editable '.[dev]'
 	cp tests/harness/quick_start.pth $(VENV)/lib/python*/site-packages
 	touch $@
 
@@ -196,7 +232,7 @@ $(TORCH_READY):
 	@echo 'Installing PyTorch in $(VENV), once. A CUDA build is a download of about 3 GB.'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -c 'import importlib.util as u, sys; sys.exit(not u.find_spec("torch"))' \
-		|| $(BIN)/python $(PIP_INSTALL) $(TORCH) \
+		|| $(BIN)/python $(PIP_INSTALL) $(if $(filter file,$(origin TORCH)),$(PINNED)) $(TORCH) \
 		$(if $(filter file,$(origin TORCH)),|| $(BIN)/python $(PIP_INSTALL) 'torch>=2.6')
 	touch $@
 
@@ -211,19 +247,16 @@ $(ALL_COMPILED): $(INTEGRATIONS_READY)
 	-$(BIN)/python -m pytest --collect-only --tier=all >/dev/null
 	touch $@
 
-# torchft is pinned to its declared lower bound, which test-oldest does not cover.
-# LightningCLI 2.6 calls a method that jsonargparse 5 has removed.
 # Some packages have directories of their own, because the frameworks import them wherever they are installed.
 # Transformers 4 comes with the packages whose current releases need Transformers 5 or its Hub client.
-$(INTEGRATIONS_READY): $(TORCH_READY) $(READY)
-	$(BIN)/python $(PIP_INSTALL) torchft-nightly==2026.10.26 datasets torchdata tensorboard \
-		hydra-core pytorch-ignite optuna trl peft sentence-transformers 'jsonargparse[signatures]<5' \
-		hjson py-cpuinfo einops msgpack ninja --editable '.[bucket,dev,lightning,transformers,torchft]'
+$(INTEGRATIONS_READY): $(TORCH_READY) $(READY) constraints/trackers.txt
+	$(BIN)/python $(PIP_INSTALL) $(PINNED) --requirement constraints/integrations.in \
+		--editable '.[bucket,dev,lightning,transformers,torchft]'
 	DS_BUILD_OPS=0 DS_ACCELERATOR=cpu $(BIN)/python $(PIP_INSTALL) --no-deps --no-build-isolation --upgrade \
 		--target $(VENV)/engines deepspeed==0.20.4
 	$(BIN)/python $(PIP_INSTALL) --no-deps --upgrade --target $(VENV)/transformers-4/site-packages \
-		transformers==4.57.6 'tokenizers==0.22.*' 'huggingface_hub==0.36.*' peft==0.17.1 datasets==4.4.1
-	$(BIN)/python $(PIP_INSTALL) --upgrade --target $(VENV)/trackers wandb==0.32.0 mlflow-skinny==3.19.0
+		transformers==4.57.6 tokenizers==0.22.2 huggingface_hub==0.36.2 peft==0.17.1 datasets==4.4.1
+	$(BIN)/python $(PIP_INSTALL) --upgrade --target $(VENV)/trackers --requirement constraints/trackers.txt
 	$(BIN)/python $(PIP_INSTALL) --no-deps --upgrade --target $(VENV)/quantization bitsandbytes==0.51.0 torchao==0.18.0
 	touch $@
 

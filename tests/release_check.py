@@ -28,11 +28,12 @@ TEST_PATHS = {
     "rest": ["tests"],
 }
 """A test belongs to the first part that contains its file, so the last part leaves none out."""
-PARTS = (*TEST_PATHS, "cuda", "environments", "generated", "fuzz", "nemesis")
+PARTS = (*TEST_PATHS, "cuda", "cuda-legacy", "newest", "environments", "generated", "fuzz", "nemesis")
 NEMESIS_MODES = ([], ["--checkpoints"], ["--nodes"], ["--bucket"], ["--overlap"], ["--one-world"])
 NEMESIS_SEEDS = range(1, 10_000)
 PYTHON = (sys.executable, "-m")
-CUDA_PYTHON = (".venv-cuda/bin/python", "-m")
+CUDA_TIERS = {"cuda": "release", "cuda-legacy": "all"}
+"""CI runs the other tiers only with the newest PyTorch."""
 
 
 def paths_of(part):
@@ -50,9 +51,12 @@ def commands(part, seed, workers):
         tests = *PYTHON, "pytest", "-q", "--tier=release", "--require-dependencies", *paths_of(part)
         yield *tests, "-m", "not alone", f"-n{workers}", "--dist=worksteal"
         yield *tests, "-m", "alone"
-    elif part == "cuda":
-        yield *CUDA_PYTHON, "tests.cuda", "-q", "--tier=release", "-m", "not alone", "-n2"
-        yield *CUDA_PYTHON, "tests.cuda", "-q", "--tier=release", "-m", "alone"
+    elif part in CUDA_TIERS:
+        tests = f".venv-{part}/bin/python", "-m", "tests.cuda", "-q", f"--tier={CUDA_TIERS[part]}"
+        yield *tests, "-m", "not alone", "-n2"
+        yield *tests, "-m", "alone"
+    elif part == "newest":
+        yield "make", "test-newest"
     elif part == "environments":
         yield "env", "CI=true", *PYTHON, "tests.environments"
         yield *PYTHON, "tests.environments.transformers_versions"

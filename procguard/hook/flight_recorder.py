@@ -13,12 +13,10 @@ from functools import cache, partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from .gaps import report_gap
-
 if TYPE_CHECKING:
-    from procguard.system import cuda_threads
+    from procguard.system.cuda.threads import on_used_device
 else:
-    from . import cuda_threads
+    from .cuda.threads import on_used_device
 
 DUMP_FUNCTIONS = {"gloo": "_dump_fr_trace", "nccl": "_dump_nccl_trace"}
 """Each backend has its own buffer. From PyTorch 2.15 on, Gloo's function reads any other one by its name."""
@@ -54,6 +52,14 @@ def _torch_release() -> tuple[int, int] | None:
                 if found := re.search(r"__version__ = .(\d+)\.(\d+)", file.read()):
                     return int(found[1]), int(found[2])
     return None
+
+
+@cache
+def report_gap(text: str) -> None:
+    """Print once per node that a source of evidence yields nothing, as a private API may after an upgrade."""
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        with suppress(OSError, ValueError):  # the script may have closed the stream
+            print(f"procguard-run: {text}", file=sys.stderr)
 
 
 def uses_nccl() -> bool:
@@ -195,7 +201,7 @@ class FlightRecorder:
             # unless that module is already loaded.
             with_stacks &= "torch._inductor.codecache" in sys.modules
             # The arguments are includeCollectives, includeStackTraces and onlyActive.
-            with cuda_threads.on_used_device():  # a dump may query the events of pending collectives
+            with on_used_device():  # a dump may query the events of pending collectives
                 dumps = [dump(True, with_stacks, False) for dump in self._dump_functions("").values()]
             traces = map(pickle.loads, dumps)
             entries: dict[str, list[Any]] = {}

@@ -31,8 +31,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import gil, waits
 from .exceptions import CollectiveProgress, ExceptionLog, message_of
-from .flight_recorder import FlightRecorder, records_all_backends, uses_nccl
-from .gaps import report_gap
+from .flight_recorder import FlightRecorder, records_all_backends, report_gap, uses_nccl
 from .gpus.blocking import NcclBlocking
 from .locations import is_installed
 

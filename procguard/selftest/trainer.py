@@ -42,7 +42,7 @@ from procguard.selftest.records import (
     Plan,
 )
 from procguard.selftest.workload import Workload
-from procguard.system.cuda_threads import devices_with_context
+from procguard.system.cuda.devices import devices_with_context
 from procguard.system.decoding import resolved
 
 WARMUP_STEPS = 5

@@ -7,7 +7,8 @@ import re
 import pytest
 
 from tests.docs.pages import code_blocks
-from tests.harness.job import TORCHRUN
+from tests.harness.job import TORCHRUN, Job
+from tests.harness.process import REPOSITORY
 
 pytestmark = pytest.mark.release
 
@@ -26,11 +27,18 @@ register_optimizer_step_pre_hook(kill_once)
 """
 
 
+@pytest.fixture
+def job(tmp_path):
+    with Job(tmp_path, PYTHONPATH=REPOSITORY) as job:
+        yield job
+
+
 def test_the_first_script_resumes_with_its_average_on_the_gpu(job):
     script = PROLOGUE + code_blocks("docs/guides/gpus.md", "python")[0]
     options = "--standalone", "--nproc-per-node=3"
     output = job.launch(script, *options, "--checkpoint-dir=run1", VICTIM=2).finish()
     expected = job.launch(script, *options, launcher=TORCHRUN, PROCGUARD_CHECKPOINT_DIR="reference").finish()
     assert "Resumed from step" in output and "1 failure" in output, output
+    assert "leaked" not in output
     [result] = re.findall(r"average weight: \S+", expected)
     assert result in output

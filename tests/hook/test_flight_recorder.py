@@ -1,13 +1,14 @@
-"""Workers get a flight recorder under the name that their own PyTorch reads."""
+"""Workers get a flight recorder under the name that their own PyTorch reads, and report an empty one."""
 
 from __future__ import annotations
 
 import os
 import sys
+from types import SimpleNamespace
 
 import pytest
 
-from procguard.hook.flight_recorder import turn_on
+from procguard.hook.flight_recorder import FlightRecorder, report_gap, turn_on
 
 NEW = "TORCH_FR_BUFFER_SIZE"
 OLD = "TORCH_NCCL_TRACE_BUFFER_SIZE"
@@ -42,3 +43,31 @@ def test_the_recorder_is_on_unless_the_user_has_set_its_size(version, given, add
 def test_a_worker_has_the_size_before_its_script_starts(job):
     script = f"import os; print('size', os.getenv({NEW!r}) or os.getenv({OLD!r}))"
     assert "size 2000" in job.launch(script).finish()
+
+
+class BusyGroup:
+    _device_types = ("cuda",)
+
+    def _get_backend(self, device):
+        return SimpleNamespace(name=lambda: "nccl3")
+
+    def _get_sequence_number_for_group(self):
+        return 5
+
+
+@pytest.mark.parametrize(("recorded_as", "warnings"), [("nccl3", 0), ("another name", 1)])
+def test_a_new_backend_is_read_by_its_name_or_reported_once(recorded_as, warnings, monkeypatch, capsys):
+    def dump(*_, backend="gloo"):
+        status = '"0": {"last_enqueued_collective": 5, "last_completed_collective": 5}'
+        return '{"pg_status": {' + (status if backend == recorded_as else "") + "}}"
+
+    group = BusyGroup()
+    world = SimpleNamespace(pg_names={group: "0"}, pg_group_ranks={group: [0, 1]})
+    c10d = SimpleNamespace(get_rank=None, is_initialized=lambda: True, _world=world)
+    monkeypatch.setitem(sys.modules, "torch.distributed.distributed_c10d", c10d)
+    monkeypatch.setitem(sys.modules, "torch._C._distributed_c10d", SimpleNamespace(_dump_fr_trace_json=dump))
+    report_gap.cache_clear()
+    recorder = FlightRecorder()
+    assert recorder.counters() and recorder.counters(), "the group's own count still shows progress"
+    assert capsys.readouterr().err.count("nccl3") == warnings
+    assert (recorder.groups() is None) == bool(warnings), "unknown collectives must not look like none"

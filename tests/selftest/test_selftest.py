@@ -55,6 +55,12 @@ def test_declared_state_must_keep_its_value_and_its_device(fields, status):
     assert row.status == status
 
 
+@pytest.mark.parametrize(("own", "plain", "status"), [([], [], "ok"), ([1], [], "failed"), ([1], [1], "ok")])
+def test_a_context_on_another_gpu_fails_unless_plain_pytorch_has_it_too(own, plain, status):
+    row = results.judge_other_gpus(WORLD, commits([3], other_gpus=own), commits([3], other_gpus=plain))
+    assert row.status == status
+
+
 def test_a_warm_restart_fails_its_check_if_it_is_retried_cold():
     events = [{"name": "warm start"}, {"name": "cold start", "metadata": {"reason": "it failed"}}]
     assert not results.warm_restart_problem(events[:1])

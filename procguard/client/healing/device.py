@@ -13,7 +13,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from procguard.system.cuda_threads import in_stream, initialized_cuda, on_device, private_stream, used_device
+from procguard.system.cuda.devices import initialized_cuda, used_device
+from procguard.system.cuda.threads import in_stream, on_device, private_stream
 
 
 class QueuedWork:

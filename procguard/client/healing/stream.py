@@ -48,7 +48,7 @@ from msgspec import DecodeError, msgpack
 
 from procguard.client.healing.device import current_stream
 from procguard.errors import CheckpointError, UnsupportedState
-from procguard.system.cuda_threads import in_stream
+from procguard.system.cuda.threads import in_stream
 
 # Chunk sizes must be multiples of PAGE_BYTES. Sends are large, so that the GIL is reacquired less often.
 # Reads are small, so that the data is still in the CPU cache when it is checksummed (2.9 GB/s over loopback,

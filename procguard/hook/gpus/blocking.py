@@ -16,9 +16,9 @@ from ..wait_counts import is_main_thread_parked
 from ..waits import C10D
 
 if TYPE_CHECKING:
-    from procguard.system import cuda_threads
+    from procguard.system.cuda import devices, threads
 else:
-    from .. import cuda_threads
+    from ..cuda import devices, threads
 
 
 class NcclBlocking:
@@ -63,8 +63,8 @@ class NcclBlocking:
         """
         cuda = sys.modules["torch"].cuda
         busy = 0
-        for device in cuda_threads.devices_with_context():  # a query would create a context on any other
-            with cuda_threads.on_device(device):
+        for device in devices.devices_with_context():  # a query would create a context on any other
+            with threads.on_device(device):
                 if not all(_is_idle(stream) for stream in self._pool(device)):
                     return False
                 if not cuda.default_stream(device).query():

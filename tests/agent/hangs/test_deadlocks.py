@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import socket
 from contextlib import closing, suppress
+from importlib.metadata import version
 
 import pytest
+from packaging.version import Version
 
 from procguard.agent.hangs.links import LinkProbe
 from procguard.system.network.connections import Connection, connections_of
@@ -55,7 +57,9 @@ def test_a_link_is_down_only_if_both_a_connection_and_the_probe_fail():
             "cycle_in_a_first_collective",
             "called barrier #1 of group 2",
             marks=pytest.mark.xfail(
-                ON_GPU, strict=True, reason="the recorder lacks an NCCL group's first call"
+                ON_GPU and Version(version("torch")).release < (2, 15),
+                strict=True,
+                reason="the legacy NCCL backend does not record a group's first call",
             ),
         ),
         ("metric_on_one_rank", "called all_reduce #11 in metric_on_one_rank"),

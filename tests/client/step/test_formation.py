@@ -17,6 +17,7 @@ from procguard.client.step.abort import FencedAbort
 from procguard.client.step.formation import Formation
 from procguard.client.step.machine import QuorumTerms, Round, StepMachine, StepOptions
 from procguard.client.step.process_group import as_process_group
+from procguard.client.step.recorder import StepRecorder
 from procguard.client.step.train_state import DEFAULT_PART, Phases, Progress, TrainState
 from procguard.errors import (
     CheckpointError,
@@ -27,7 +28,7 @@ from procguard.errors import (
     UnsupportedState,
     UsageError,
 )
-from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, Participant, Phase, Quorum, Rank
+from procguard.wire.messages import BROKEN_QUORUM_MULTIPLIER, Failure, Participant, Phase, Quorum, Rank
 from tests.client.fakes import (
     EPOCH,
     STOPPED,
@@ -190,6 +191,24 @@ def test_a_second_peer_failure_in_an_aborted_quorum_does_not_prevent_healing_in_
     harness.transport.states["checkpoint of d"] = STATE
     round_ = harness.run(quorum_with(1, peer("b"), peer("c", 3)), fail_second_peer_and_form_quorum)
     assert round_.state == STATE
+
+
+def test_a_connection_error_that_repeats_is_one_warning_under_the_launcher(harness, monkeypatch, caplog):
+    monkeypatch.setattr("procguard.client.console._is_quiet", lambda variable: True)
+    warnings = []
+    for number in range(1, 5):
+        packed = quorum(number, peer()).quorum_id.packed
+        harness.pg.configure_errors.append(CollectiveError("the wrong device", packed))
+        harness.run(quorum_with(number, peer(step=8)))
+        warnings.append(caplog.text.count("the wrong device"))
+    assert warnings == [0, 1, 1, 1]
+
+
+def test_the_report_of_a_failed_heal_keeps_the_error_that_caused_it():
+    recorder = StepRecorder(60.0, 0.0, accepts_probes=False)
+    recorder.fail(Failure.PEER, CollectiveError("the wrong device", 1))
+    recorder.fail(Failure.LOCAL, ProcGuardError("could not heal"))
+    assert recorder.local_error == "could not heal (the wrong device)"
 
 
 def test_a_connection_error_while_configuring_the_process_group_fails_the_step_and_aborts_it(

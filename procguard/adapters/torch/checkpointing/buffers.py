@@ -20,7 +20,7 @@ from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.host_pages import map_populated
 from procguard.snapshots.format import Chunk
 from procguard.snapshots.slots import Slot
-from procguard.system.cuda_threads import in_stream, on_device, on_used_device, private_stream
+from procguard.system.cuda.threads import in_stream, on_device, on_used_device, private_stream
 
 RESERVED_METADATA_BYTES = 64 << 10
 SLACK_BYTES_MIN = 128 << 10

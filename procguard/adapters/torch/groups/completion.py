@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 from procguard.errors import without_frames
-from procguard.system.cuda_threads import on_device
+from procguard.system.cuda.threads import on_device
 
 WAIT_S = 0.05
 """The longest single wait for an operation. Interpreter shutdown may be delayed by this much."""
@@ -61,13 +61,19 @@ class Operation(NamedTuple):
 class CompletionWatcher:
     """A thread that waits for the operations of one backend, in the order in which they started."""
 
-    def __init__(self, name: str, device: Any = None, waiting: Waiting = nullcontext) -> None:
+    def __init__(
+        self,
+        name: str,
+        on_start: Callable[[], None] = lambda: None,
+        waiting: Waiting = nullcontext,
+        device: Any = None,
+    ) -> None:
         self._waiting = waiting
         self._launched: queue.SimpleQueue[Operation | None] = queue.SimpleQueue()
         self._is_closed = False
         self._launching = threading.Lock()
         self._abort: Callable[[], None] = lambda: None
-        threading.Thread(target=self._run, args=(device,), name=name, daemon=True).start()
+        threading.Thread(target=self._run, args=(on_start, device), name=name, daemon=True).start()
 
     @contextmanager
     def launching(self) -> Iterator[None]:
@@ -86,8 +92,9 @@ class CompletionWatcher:
         self._is_closed = True
         self._launched.put(None)
 
-    def _run(self, device: Any) -> None:
+    def _run(self, on_start: Callable[[], None], device: Any) -> None:
         with on_device(device):
+            on_start()
             self._watch()
 
     def _watch(self) -> None:

@@ -41,7 +41,7 @@ from procguard.adapters.torch.groups.completion import (
 from procguard.adapters.torch.groups.payload import Payload
 from procguard.adapters.torch.groups.quorum import WaitHandles
 from procguard.errors import CollectiveAborted
-from procguard.system.cuda_threads import on_device, private_stream
+from procguard.system.cuda.threads import on_device, private_stream
 from procguard.system.threads import JobThread
 
 LAUNCH_GRACE_S = 2.0
@@ -89,7 +89,7 @@ class NcclBackend:
             self._launcher = _idle_launchers.pop()
         except IndexError:
             self._launcher = JobThread("procguard-nccl-launch")
-        self._watcher = CompletionWatcher("procguard-nccl", device, waiting)
+        self._watcher = CompletionWatcher("procguard-nccl", waiting=waiting, device=device)
 
     def connect(self) -> None:
         try:

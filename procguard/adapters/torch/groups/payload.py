@@ -15,7 +15,7 @@ from torch.distributed import ReduceOp
 from procguard.adapters.collective.fenced_group import BufferPool
 from procguard.client.healing.device import finish_writes
 from procguard.errors import UsageError
-from procguard.system.cuda_threads import on_device
+from procguard.system.cuda.threads import on_device
 
 OPS = {"sum": ReduceOp.SUM, "avg": ReduceOp.SUM, "max": ReduceOp.MAX, "min": ReduceOp.MIN}
 """Gloo has no AVG, so "avg" maps to SUM. ``Payload`` divides the result afterward."""

@@ -18,7 +18,7 @@ from procguard.adapters.torch.checkpointing.buffers import Versions, side_stream
 from procguard.adapters.torch.checkpointing.capture import Capture
 from procguard.adapters.torch.state.digests import digest_on, digests
 from procguard.errors import CheckpointError
-from procguard.system.cuda_threads import in_stream
+from procguard.system.cuda.threads import in_stream
 
 OVERLAPPED_BYTES_MIN = 1 << 20
 

@@ -1,12 +1,10 @@
-"""Lets ProcGuard's threads use CUDA without disturbing the script. Never imports PyTorch.
+"""Lets ProcGuard's threads use CUDA without disturbing the script.
 
 A new thread has two defaults that would harm the job:
 
 - Its device is GPU 0. Almost any CUDA call creates a context there, in the memory of another rank.
 - Its capture mode is *global*. If it allocates, synchronizes or queries an event while the script captures a
   CUDA graph, that capture fails.
-
-The hook uses this module too, so it needs only the standard library.
 """
 
 from __future__ import annotations
@@ -19,32 +17,10 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from typing import Any
 
+from .devices import used_device
+
 CU_STREAM_CAPTURE_MODE_RELAXED = 2
 CU_STREAM_NON_BLOCKING = 1
-
-
-def initialized_cuda() -> Any:
-    """Return ``torch.cuda`` if this process has initialized it, and otherwise None."""
-    cuda: Any = getattr(sys.modules.get("torch"), "cuda", None)
-    return cuda if cuda is not None and cuda.is_initialized() else None
-
-
-def devices_with_context() -> list[int]:
-    """Return the GPUs that this process has used. The query itself creates no context."""
-    if (cuda := initialized_cuda()) is None:
-        return []
-    return list(filter(sys.modules["torch"]._C._cuda_hasPrimaryContext, range(cuda.device_count())))
-
-
-def used_device() -> int | None:
-    """Return this thread's GPU if the process has used it, or else one that it has used.
-
-    A script that only calls ``model.to(rank)`` leaves even its main thread on GPU 0.
-    """
-    if not (devices := devices_with_context()):
-        return None
-    current: int = initialized_cuda().current_device()
-    return current if current in devices else devices[0]
 
 
 @contextmanager
