@@ -176,12 +176,19 @@ class Accelerator(accelerate.Accelerator):
         self._join()
         return result
 
-    def prepare_model(self, model: Any, device_placement: Any = None, evaluation_mode: bool = False) -> Any:
+    def prepare_model(
+        self,
+        model: Any,
+        device_placement: Any = None,
+        evaluation_mode: bool = False,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
         # A sharded model already averages gradients over the ranks, so Accelerate must not add DDP.
         if is_sharded(model):
             device_placement = False
             evaluation_mode = True
-        model = super().prepare_model(model, device_placement, evaluation_mode)
+        model = super().prepare_model(model, device_placement, evaluation_mode, *args, **kwargs)
         if model not in self._modules:
             self._modules.append(model)
         return model
@@ -228,11 +235,12 @@ class Accelerator(accelerate.Accelerator):
         ]
         return Rates(positions, [float(group.get("lr") or 0) for group in groups])
 
-    def register_for_checkpointing(self, *objects: Any) -> None:
+    def register_for_checkpointing(self, *objects: Any, **kwargs: Any) -> Any:
         """Include objects in ``save_state`` and in the state that a restarted replica loads from a peer."""
-        super().register_for_checkpointing(*objects)
+        result = super().register_for_checkpointing(*objects, **kwargs)
         self._registered_objects += objects
         self._load_pending_states()
+        return result
 
     def _swap_class(self, wrapper: Any, new_class: type, prepared: list[Any]) -> Any:
         """Change the class of ``wrapper`` in place, because Accelerate already holds a reference to it."""
@@ -315,7 +323,7 @@ class Accelerator(accelerate.Accelerator):
                     stack.enter_context(self.no_sync(model))
             yield
 
-    def backward(self, loss: Any, **kwargs: Any) -> None:
+    def backward(self, loss: Any, *args: Any, **kwargs: Any) -> Any:
         if not self.manager.is_in_step() or self.is_catching_up:
             raise UsageError(
                 "backward() was called without a batch from the training data, which is the first DataLoader "
@@ -323,16 +331,16 @@ class Accelerator(accelerate.Accelerator):
             )
         sampler = self._loader.elastic.sampler
         if sampler.global_batch is None:
-            super().backward(loss, **kwargs)
-            return
+            return super().backward(loss, *args, **kwargs)
         # The script does not know that ``global_batch_size`` accumulates, and may clear the gradients after
         # each batch. Restore them until the step's last batch.
         kept = self._gradients
         self._gradients = KeptGradients()
         kept.restore()
-        super().backward(loss / sampler.batches_in_step, **kwargs)
+        result = super().backward(loss / sampler.batches_in_step, *args, **kwargs)
         if not sampler.has_all_batches:
             self._gradients = KeptGradients(self._parameters())
+        return result
 
     def commit_step(self) -> bool:
         """Try to commit the step, and return whether it committed. Called by ``optimizer.step()``."""
@@ -354,13 +362,13 @@ class Accelerator(accelerate.Accelerator):
         self.sync_gradients = False
         return False
 
-    def check_trigger(self) -> bool:
+    def check_trigger(self, *args: Any, **kwargs: Any) -> bool:
         """Return whether any rank of any replica has called ``set_trigger``. All ranks must call this.
 
         If a failure interrupts the all-gather across replicas, the trigger stays set for the next call.
         """
         # Accelerate's ``check_trigger`` covers this replica's ranks, and clears the trigger.
-        is_set = bool(super().check_trigger())
+        is_set = bool(super().check_trigger(*args, **kwargs))
         manager = self._manager
         if manager is None or self._has_ended or manager.should_stop() or not manager.steps_begun():
             return is_set
@@ -375,7 +383,7 @@ class Accelerator(accelerate.Accelerator):
             self.set_trigger()
         # The all-gather may have failed on only some ranks of this replica. Share the trigger among the
         # replica's ranks, so that they all return the same result.
-        if super().check_trigger():
+        if super().check_trigger(*args, **kwargs):
             return True
         if is_set:
             self.set_trigger()
@@ -494,15 +502,17 @@ class Accelerator(accelerate.Accelerator):
 
         return call
 
-    def log(self, *args: Any, **kwargs: Any) -> None:
+    def log(self, *args: Any, **kwargs: Any) -> Any:
         if self.is_main_process and not self.step_failed:
-            super().log(*args, **kwargs)
+            return super().log(*args, **kwargs)
+        return None
 
-    def save(self, *args: Any, **kwargs: Any) -> None:
+    def save(self, *args: Any, **kwargs: Any) -> Any:
         if self._is_main_replica:
-            super().save(*args, **kwargs)
+            return super().save(*args, **kwargs)
+        return None
 
-    def end_training(self) -> None:
+    def end_training(self, *args: Any, **kwargs: Any) -> Any:
         """Wait for the last checkpoint and leave the job."""
         if self._manager is not None and not self._has_ended:
             for scheduler in self._prepared_schedulers:
@@ -513,11 +523,13 @@ class Accelerator(accelerate.Accelerator):
             # Wait for all ranks, because the first rank to leave reports the whole replica as finished.
             self.wait_for_everyone()
             self._manager.shutdown()
-        super().end_training()
+        return super().end_training(*args, **kwargs)
 
     # --- Accelerate's checkpoints ---------------------------------------------------------------------
 
-    def save_state(self, output_dir: Any = None, safe_serialization: bool = True, **kwargs: Any) -> Path:
+    def save_state(
+        self, output_dir: Any = None, safe_serialization: bool = True, *args: Any, **kwargs: Any
+    ) -> Path:
         """Save a checkpoint. One replica writes it, and its directory appears only when it is complete."""
         config = self.project_configuration
         manager = self.manager
@@ -536,14 +548,16 @@ class Accelerator(accelerate.Accelerator):
             raise UsageError(f"{path} belongs to another run; call load_state(), or use another project_dir")
         config.iteration += 1
         if self._writer.all_ranks or self.process_index == 0:
-            write = partial(self._write, path, safe_serialization, kwargs)
+            write = partial(self._write, path, safe_serialization, args, kwargs)
             if not self._has_ended:
                 self._writer.save(path, write)
             elif self._is_writer:
                 write()
         return path
 
-    def _write(self, path: Path, safe_serialization: bool, kwargs: dict[str, Any]) -> None:
+    def _write(
+        self, path: Path, safe_serialization: bool, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
         config = self.project_configuration
         whole = self._manually_sharded()
         all_ranks = self._writer.all_ranks
@@ -556,11 +570,11 @@ class Accelerator(accelerate.Accelerator):
             ) as directory,
             saving_whole(*whole) if whole else nullcontext(),
         ):
-            super().save_state(str(directory), safe_serialization and not whole, **kwargs)
+            super().save_state(str(directory), safe_serialization and not whole, *args, **kwargs)
         if config.automatic_checkpoint_naming and self.process_index == 0:
             checkpoints.keep_latest(path.parent, config.total_limit)
 
-    def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+    def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Load a checkpoint, including the step and the position in the training data."""
         config = self.project_configuration
         loader = self._loader
@@ -571,9 +585,9 @@ class Accelerator(accelerate.Accelerator):
         )
         whole = self._manually_sharded()
         with loading_whole(*whole) if whole else nullcontext():
-            super().load_state(str(path), *args, **kwargs)
+            result = super().load_state(str(path), *args, **kwargs)
         if self._has_ended:
-            return
+            return result
         if resume_from(self.manager, loader.elastic, path):
             loader.on_state_loaded()
         else:
@@ -582,13 +596,14 @@ class Accelerator(accelerate.Accelerator):
             config.iteration = number + 1
         # The checkpoint has given all replicas the same RNG state.
         reseed_rank(self.manager.current_step())
+        return result
 
-    def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
+    def skip_first_batches(self, dataloader: Any, num_batches: int = 0, *args: Any, **kwargs: Any) -> Any:
         """Skip batches, except in the training loader, whose position ``load_state`` already restores."""
         return (
             dataloader
             if dataloader is self._train_loader
-            else super().skip_first_batches(dataloader, num_batches)
+            else super().skip_first_batches(dataloader, num_batches, *args, **kwargs)
         )
 
     @property

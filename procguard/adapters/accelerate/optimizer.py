@@ -27,11 +27,12 @@ class CommittingOptimizer(AcceleratedOptimizer):
 
     accelerator: Any
 
-    def step(self, closure: Any = None) -> None:
+    def step(self, closure: Any = None, *args: Any, **kwargs: Any) -> Any:
         if closure is not None:
             raise UsageError("optimizer closures are not supported; call step() without one")
         if self.gradient_state.sync_gradients and self.accelerator.commit_step():
-            super().step()
+            return super().step(closure, *args, **kwargs)
+        return None
 
     @property
     def step_was_skipped(self) -> bool:
@@ -56,17 +57,19 @@ class CommittingScheduler(AcceleratedScheduler):
         """The schedule's length, or None if it is unreadable or the script decides when it advances."""
         return schedule_length(self.scheduler) if self.step_with_optimizer else None
 
-    def step(self, *args: Any, **kwargs: Any) -> None:
+    def step(self, *args: Any, **kwargs: Any) -> Any:
         # A restarted script *catches up* by looping over completed epochs, which the restored schedule
         # includes.
         if self.accelerator.step_failed or self.accelerator.is_catching_up:
-            return
+            return None
         follows_update = self.step_with_optimizer and self.gradient_state.sync_gradients
         repeats = self.accelerator.replicas_in_step if follows_update and self.repeat_per_replica else 1
+        result = None
         for _ in range(repeats):
             if follows_update:
                 self._warn_if_past_end()
-            super().step(*args, **kwargs)
+            result = super().step(*args, **kwargs)
+        return result
 
     def _warn_if_past_end(self) -> None:
         # Count calls, because Accelerate does not advance OneCycleLR beyond its end.

@@ -215,14 +215,14 @@ class _Patches:
         original = module.Trainer.fit
 
         @wraps(original)
-        def fit(*args: Any, **kwargs: Any) -> None:
+        def fit(*args: Any, **kwargs: Any) -> Any:
             if self.options is not None and not self._is_one_world():
                 raise UsageError(
                     "auto-prepare supports pytorch_lightning.Trainer only without replicas; remove "
                     "--replicas, or import lightning.pytorch, which has the same API (pip install lightning)"
                 )
             self._report("")
-            original(*args, **kwargs)
+            return original(*args, **kwargs)
 
         module.Trainer.fit = fit
         self._follow_lightning(module.Trainer)

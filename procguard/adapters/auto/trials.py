@@ -77,16 +77,17 @@ class Trials:
             self._latest = FollowedTrial(trial)
 
         @wraps(original_report)
-        def report(trial: Any, value: float, step: int) -> None:
-            original_report(trial, value, step)
+        def report(trial: Any, value: float, step: int, *args: Any, **kwargs: Any) -> Any:
+            result = original_report(trial, value, step, *args, **kwargs)
             if self._latest is not None and self._latest.trial is trial:
                 self._latest.reported.setdefault(int(step), float(value))
+            return result
 
         @wraps(original_should_prune)
-        def should_prune(trial: Any) -> Any:
+        def should_prune(trial: Any, *args: Any, **kwargs: Any) -> Any:
             if self._latest is not None and self._latest.trial is trial and self._latest.reported:
                 self._latest.judged_steps.add(max(self._latest.reported))
-            return original_should_prune(trial)
+            return original_should_prune(trial, *args, **kwargs)
 
         module.Trial.should_prune = should_prune
         module.Trial.__init__ = initialize

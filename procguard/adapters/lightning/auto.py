@@ -127,16 +127,17 @@ class DDPLikeStrategy(ProcGuardStrategy):
         replica.options.data["global_batch_size"] = batch_size * ranks * accumulation
         return replica.loader(self.manager, dataloader, self._seed or seed)
 
-    def setup(self, trainer: Any) -> None:
-        super().setup(trainer)
+    def setup(self, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        result = super().setup(trainer, *args, **kwargs)
         # Turn off the base class's stop at the end of the LR schedule. Missing replicas add no steps here,
         # so the data cannot outlast the schedule.
         self._lr_schedule_steps = inf
+        return result
 
-    def on_train_start(self) -> None:
+    def on_train_start(self, *args: Any, **kwargs: Any) -> Any:
         # Until now, the module could read the script's value, for example to size its schedule.
         self._trainer.accumulate_grad_batches = 1
-        super().on_train_start()
+        return super().on_train_start(*args, **kwargs)
 
     def backward(self, closure_loss: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         if self._ddp_batches is not None:
@@ -149,9 +150,9 @@ class DDPLikeStrategy(ProcGuardStrategy):
                 closure_loss = closure_loss * 0
         return super().backward(closure_loss, optimizer, *args, **kwargs)
 
-    def teardown(self) -> None:
+    def teardown(self, *args: Any, **kwargs: Any) -> Any:
         for name, value in self._script_options.items():
             if value is not None:
                 setattr(self._trainer, name, value)
         self._script_options = {}
-        super().teardown()
+        return super().teardown(*args, **kwargs)

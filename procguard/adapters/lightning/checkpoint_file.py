@@ -32,17 +32,19 @@ MANAGER_KEY = "procguard"
 class AtomicCheckpointIO(TorchCheckpointIO):
     """Writes each checkpoint under a temporary name, and renames it when it is complete."""
 
-    def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
         if "://" in str(path):  # writes to remote storage are already atomic
-            super().save_checkpoint(checkpoint, path, storage_options)
-            return
+            return super().save_checkpoint(checkpoint, path, storage_options, *args, **kwargs)
         partial = f"{path}.{uuid4().hex}.partial"
         try:
-            super().save_checkpoint(checkpoint, partial, storage_options)
+            result = super().save_checkpoint(checkpoint, partial, storage_options, *args, **kwargs)
             os.replace(partial, path)
         finally:
             with suppress(FileNotFoundError):
                 os.remove(partial)
+        return result
 
 
 def is_written(path: Any, state: dict[str, int]) -> bool:

@@ -85,7 +85,7 @@ class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
         """Allocate and initialize a model that was sharded on the meta device."""
         _materialize_distributed_module(self.model, self.root_device)
 
-    def _setup_model(self, model: Any) -> Any:
+    def _setup_model(self, model: Any, *_: Any, **__: Any) -> Any:
         if self._layer_sync is not None and self.world_size > 1:
             model = self._layer_sync.apply(model)
         return self.wrap_model(model)
@@ -334,7 +334,11 @@ class TrainingLoops:
     def skip_gradient_hooks_once(self) -> None:
         """Make Lightning skip the hooks that ``run_gradient_hooks`` has already run in this step."""
         attributes = vars(self._trainer.precision_plugin)
-        attributes["_after_closure"] = lambda *args: attributes.pop("_after_closure")
+
+        def skip(*_: Any, **__: Any) -> None:
+            del attributes["_after_closure"]
+
+        attributes["_after_closure"] = skip
 
     def load(self, state: dict[str, Any]) -> None:
         """Load the state from a ProcGuard checkpoint or from a peer, without calling epoch start hooks."""
@@ -384,11 +388,18 @@ class TrainingLoops:
             average_metrics: averages metrics across replicas before the top-k checkpoints are chosen.
         """
 
-        def save_best(callback: Any, trainer: Any, metrics: dict[str, Any]) -> None:
-            average_metrics(callback, metrics, self.validation_metrics())
-            type(callback)._save_topk_checkpoint(callback, trainer, metrics)
+        def save_best(
+            callback: Any, trainer: Any, monitor_candidates: dict[str, Any], *args: Any, **kwargs: Any
+        ) -> Any:
+            average_metrics(callback, monitor_candidates, self.validation_metrics())
+            return type(callback)._save_topk_checkpoint(
+                callback, trainer, monitor_candidates, *args, **kwargs
+            )
 
-        def check_time(timer: Any, trainer: Any) -> None:
+        def file_exists(callback: Any, filepath: Any, *_: Any, **__: Any) -> bool:
+            return is_path_taken(filepath, callback._fs.exists(filepath))
+
+        def check_time(timer: Any, trainer: Any, *_: Any, **__: Any) -> None:
             if timer.time_remaining() <= 0 and self._fit._can_stop_early:
                 stop_all()
 
@@ -396,9 +407,7 @@ class TrainingLoops:
             if isinstance(callback, Timer):
                 callback._check_time_remaining = partial(check_time, callback)
             if isinstance(callback, ModelCheckpoint):
-                callback.file_exists = lambda path, _, callback=callback: is_path_taken(
-                    path, callback._fs.exists(path)
-                )
+                callback.file_exists = partial(file_exists, callback)
                 callback._save_topk_checkpoint = partial(save_best, callback)
 
     def unpatch_callbacks(self) -> None:
@@ -410,9 +419,9 @@ class TrainingLoops:
         """Run each validation, including the startup of its DataLoader workers, inside ``context()``."""
         validation = self._epoch.val_loop
 
-        def run() -> Any:
+        def run(*args: Any, **kwargs: Any) -> Any:
             with context():
-                return type(validation).run(validation)
+                return type(validation).run(validation, *args, **kwargs)
 
         validation.run = run
 
@@ -475,15 +484,15 @@ class TrainingLoops:
 class SharedCSVWriter(ExperimentWriter):
     """Writes a ``CSVLogger``'s ``metrics.csv``, which all replicas share. One replica appends at a time."""
 
-    def _check_log_dir_exists(self) -> None:
+    def _check_log_dir_exists(self, *_: Any, **__: Any) -> None:
         """Do nothing. Lightning's implementation would delete the metrics that other replicas wrote."""
 
-    def save(self) -> None:
+    def save(self, *args: Any, **kwargs: Any) -> Any:
         """Append the metrics, keeping the file's existing columns and adding new ones."""
         if self.metrics and self._fs.isfile(self.metrics_file_path):
             with self._fs.open(self.metrics_file_path, "r", newline="") as file:
                 self.metrics_keys = next(csv.reader(file), [])
-        super().save()
+        return super().save(*args, **kwargs)
 
 
 def share_log_directory(trainer: Any) -> None:

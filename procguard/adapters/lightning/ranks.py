@@ -65,8 +65,8 @@ class ReplicaStrategy(BaseStrategy):
             )
         self.use_device(torch.device(devices[self.local_rank % len(devices)]))
 
-    def setup_environment(self) -> None:
-        super().setup_environment()
+    def setup_environment(self, *args: Any, **kwargs: Any) -> Any:
+        result = super().setup_environment(*args, **kwargs)
         self._replica.connect_ranks(self.root_device)
         self.world_size = self._replica.ranks
         # The index is 0 at first. A later call, such as ``test`` after ``fit``, keeps the elected one.
@@ -80,6 +80,7 @@ class ReplicaStrategy(BaseStrategy):
                 mesh_dim_names=("data_parallel", "tensor_parallel"),
             )
             self.use_mesh(self._mesh)
+        return result
 
     def _set_replica_index(self, replica_index: int) -> None:
         """Set the global rank. Index 0 is that of the replica that writes checkpoints and logs."""
@@ -115,8 +116,8 @@ class ReplicaStrategy(BaseStrategy):
         if self.world_size > 1:
             dist.barrier()
 
-    def broadcast(self, obj: Any, src: int = 0) -> Any:
-        return obj if self.world_size == 1 else DDPStrategy.broadcast(self, obj, src)
+    def broadcast(self, obj: Any, src: int = 0, *args: Any, **kwargs: Any) -> Any:
+        return obj if self.world_size == 1 else DDPStrategy.broadcast(self, obj, src, *args, **kwargs)
 
     def reduce(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
         return tensor if self.world_size == 1 else DDPStrategy.reduce(self, tensor, *args, **kwargs)
@@ -124,24 +125,25 @@ class ReplicaStrategy(BaseStrategy):
     def all_gather(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
         return tensor if self.world_size == 1 else ParallelStrategy.all_gather(self, tensor, *args, **kwargs)
 
-    def model_to_device(self) -> None:
+    def model_to_device(self, *args: Any, **kwargs: Any) -> Any:
         if is_sharded(self.model):
             self.materialize()
-        super().model_to_device()
+        return super().model_to_device(*args, **kwargs)
 
-    def load_model_state_dict(self, checkpoint: Any, strict: bool = True) -> None:
+    def load_model_state_dict(self, checkpoint: Any, strict: bool = True, *args: Any, **kwargs: Any) -> Any:
         """Load a checkpoint's full tensors. If the model is sharded, ``loading_whole`` shards them."""
         with loading_whole([self.lightning_module], []):
-            super().load_model_state_dict(checkpoint, strict)
+            return super().load_model_state_dict(checkpoint, strict, *args, **kwargs)
 
-    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
+    def load_optimizer_state_dict(self, checkpoint: Any, *args: Any, **kwargs: Any) -> Any:
         with loading_whole([], self.optimizers if is_sharded(self.lightning_module) else []):
-            super().load_optimizer_state_dict(checkpoint)
+            return super().load_optimizer_state_dict(checkpoint, *args, **kwargs)
 
-    def teardown(self) -> None:
+    def teardown(self, *args: Any, **kwargs: Any) -> Any:
         """Bypass ``ParallelStrategy.teardown``, which requires Lightning's cluster environment."""
         if self.lightning_module is None or not is_sharded(self.lightning_module):
-            Strategy.teardown(self)
-        else:  # as ``Strategy.teardown``, but without moving the sharded model to the CPU
-            for part in (self.precision_plugin, self.accelerator, self.checkpoint_io):
-                part.teardown()
+            return Strategy.teardown(self, *args, **kwargs)
+        # As ``Strategy.teardown``, but without moving the sharded model to the CPU.
+        for part in (self.precision_plugin, self.accelerator, self.checkpoint_io):
+            part.teardown()
+        return None

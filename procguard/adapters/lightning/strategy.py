@@ -157,13 +157,13 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     # --- setup and teardown -------------------------------------------------------------------------
 
-    def setup_environment(self) -> None:
-        super().setup_environment()
+    def setup_environment(self, *args: Any, **kwargs: Any) -> Any:
+        result = super().setup_environment(*args, **kwargs)
         trainer = self._trainer
         self._log_directories = LogDirectories([] if self._replica.rank else trainer.loggers)
         share_log_directory(trainer)
         if not trainer.training:
-            return
+            return result
         if not self.lightning_module.automatic_optimization:
             raise UsageError(
                 "ProcGuardStrategy requires automatic_optimization=True to retry uncommitted steps; for "
@@ -183,14 +183,16 @@ class ProcGuardStrategy(ReplicaStrategy):
         loop_of(self._manager).has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
         self._writer = CheckpointWriter(self._manager, self._is_written, self._set_replica_index)
         self._loops.wrap_validation(partial(evaluation, self._manager, self.root_device))
+        return result
 
     def _check_options(self, trainer: Any) -> None:
         reject_unsupported_options(trainer)
         self._replica.options.check_accumulation("accumulate_grad_batches", trainer.accumulate_grad_batches)
 
-    def setup(self, trainer: Any) -> None:
-        super().setup(trainer)
+    def setup(self, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        result = super().setup(trainer, *args, **kwargs)
         self._lr_schedule_steps = inf if self._estimated_total_steps is None else self._estimated_total_steps
+        return result
 
     def count_steps(self, estimate: float) -> float:
         """Correct Lightning's ``estimated_stepping_batches`` for data that is divided among replicas."""
@@ -232,7 +234,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._replica.broadcast(model)
         return model if self._manager is None else PreparedModel(self._manager, model, group, None)
 
-    def on_train_start(self) -> None:
+    def on_train_start(self, *_: Any, **__: Any) -> None:
         """Load the newest state from a checkpoint or a peer, before the first epoch's hooks."""
         self._loops.patch_callbacks(
             self._stop_all, self._is_path_taken, partial(average_metrics, self.manager)
@@ -295,7 +297,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def _stop_all(self) -> None:
         self.manager.request_stop("job", "the Trainer's time limit was reached")
 
-    def teardown(self) -> None:
+    def teardown(self, *args: Any, **kwargs: Any) -> Any:
         self._loaded_checkpoint = None  # discard a checkpoint that was loaded only for validation
         if self._manager is not None:
             self._loops.unpatch_callbacks()
@@ -305,11 +307,11 @@ class ProcGuardStrategy(ReplicaStrategy):
             del self._writer
         self._manager = None
         self._loaders = []
-        super().teardown()
+        return super().teardown(*args, **kwargs)
 
     # --- data ---------------------------------------------------------------------------------------
 
-    def process_dataloader(self, dataloader: Any) -> Any:
+    def process_dataloader(self, dataloader: Any, *_: Any, **__: Any) -> Any:
         if not self._trainer.training:
             return dataloader  # every replica validates on the full data, so the results agree
         elastic = self._elastic_loader(dataloader)
@@ -365,7 +367,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     # --- the step -----------------------------------------------------------------------------------
 
-    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_start(self, batch: Any, batch_idx: int, *_: Any, **__: Any) -> None:
         self._has_healed = False
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -392,14 +394,14 @@ class ProcGuardStrategy(ReplicaStrategy):
             return super().backward(closure_loss, optimizer, *args, **kwargs)
 
     def optimizer_step(
-        self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any
+        self, optimizer: Any, closure: Callable[[], Any], model: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
         """Run the optimizer step, and retry it until it commits or training stops."""
         try:
             while True:
                 try:
                     vote = partial(self._run_closure_and_commit, closure, optimizer)
-                    return super().optimizer_step(optimizer, vote, model, **kwargs)
+                    return super().optimizer_step(optimizer, vote, model, *args, **kwargs)
                 except _StepNotCommitted:
                     self.manager.exit_if_stopped()
                     if self.manager.should_stop():  # do not retry: a new quorum may never form
@@ -481,7 +483,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._set_replica_index(0)
         return super().validation_step(*args, **kwargs)
 
-    def on_validation_end(self) -> None:
+    def on_validation_end(self, *_: Any, **__: Any) -> None:
         if self._manager is not None:
             self._loops.has_validated = True
 
@@ -517,21 +519,30 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._writer.on_healed()
         self._has_healed = True
 
-    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+    def save_checkpoint(
+        self,
+        checkpoint: dict[str, Any],
+        filepath: Any,
+        storage_options: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
         if is_sharded(self.lightning_module):
             checkpoint = gather(checkpoint)
         if self._replica.rank:
-            return
+            return None
         if self._manager is None:
-            super().save_checkpoint(checkpoint, filepath, storage_options)
+            result = super().save_checkpoint(checkpoint, filepath, storage_options, *args, **kwargs)
             if not self.is_global_zero:
                 warn_save_skipped(filepath)
-            return
+            return result
         checkpoint[MANAGER_KEY] = self._manager.state_dict()
         checkpoint[DATA_POSITIONS_KEY] = [loader.loader.state_dict() for loader in self._loaders]
-        self._writer.save(
-            filepath, partial(self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options)
+        write = partial(
+            self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options, *args, **kwargs
         )
+        self._writer.save(filepath, write)
+        return None
 
     def _is_path_taken(self, filepath: Any, exists: bool) -> bool:
         """Return whether Lightning must choose another name for a checkpoint because the path is in use.
@@ -546,7 +557,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def _is_written(self, filepath: Any) -> bool:
         return is_written(filepath, self.manager.state_dict())
 
-    def on_train_end(self) -> None:
+    def on_train_end(self, *_: Any, **__: Any) -> None:
         """Check that all replicas have the same final weights, and wait for the last checkpoint write."""
         self.manager.verify_final_weights()
         self._writer.finish(self._replica.options.timeout)
@@ -556,8 +567,10 @@ class ProcGuardStrategy(ReplicaStrategy):
         # Wait for all ranks, because the first rank to leave reports the whole replica as finished.
         self.barrier()
 
-    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
-        checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, weights_only)
+    def load_checkpoint(
+        self, checkpoint_path: Any, weights_only: bool | None = None, *args: Any, **kwargs: Any
+    ) -> dict[str, Any]:
+        checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, weights_only, *args, **kwargs)
         self._loaded_checkpoint = checkpoint
         return checkpoint
 

@@ -12,6 +12,7 @@ hooks may still repair non-finite gradients.
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import fields
 from functools import partial
@@ -113,7 +114,7 @@ class BaseTrainer(Trainer):
 
     def using_inputs(self, inputs: Any) -> AbstractContextManager[None]:
         """Make ``training_step`` train on the result of ``generate_inputs``."""
-        return replaced(self.__dict__, {"_prepare_inputs": lambda batch: inputs})
+        return replaced(self.__dict__, {"_prepare_inputs": lambda *_, **__: inputs})
 
     @property
     def loss_since_log(self) -> Any:
@@ -134,41 +135,44 @@ class BaseTrainer(Trainer):
         steps = self.state.global_step - self._own_losses_start_step
         return self._total_loss_scalar + self._tr_loss.item(), steps
 
-    def _track_num_input_tokens(self, inputs: Any) -> None:
+    def _track_num_input_tokens(self, *_: Any, **__: Any) -> None:
         """Do nothing, because ``JobTotals`` counts the input tokens."""
 
-    def store_flos(self) -> None:
+    def store_flos(self, *args: Any, **kwargs: Any) -> Any:
         if self._manager is not None:
             self.current_flos = self._totals.flops
             self._totals.flops = 0.0
-        super().store_flos()
+        return super().store_flos(*args, **kwargs)
 
     def _prepare_for_training(
-        self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: Any
+        self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        prepared = super()._prepare_for_training(max_steps, self._loader, resume_from_checkpoint)
+        prepared = super()._prepare_for_training(
+            max_steps, self._loader, resume_from_checkpoint, *args, **kwargs
+        )
         self.on_prepared(resume_from_checkpoint)
         self._own_losses_start_step = self.state.global_step
         return prepared
 
-    def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
+    def _run_epoch(self, *args: Any, **kwargs: Any) -> Any:
         # The loaded state may be that of a training that has finished or stopped early.
         if self._manager is not None and (self._epochs.is_at_limit or self._has_stopped_early):
-            return
+            return None
         # On resume, Trainer iterates over its loader to skip batches. Pass an empty loader, because the real
         # batches come from ``get_batch_samples``. Give the loader its own ``Generator``, so that iterating
         # over it does not change the global random state.
         kwargs["train_dataloader"] = DataLoader([], generator=Generator())
         try:
-            super()._run_epoch(*args, **kwargs)
+            return super()._run_epoch(*args, **kwargs)
         except SkipEpochEnd:  # ``_epochs`` raises this to hide Trainer's duplicate ``on_epoch_end``
             pass
         except StopRequested:
             self.control.should_training_stop = True
             if not self._writer.requested:  # if a save was already requested at this step, do not repeat it
                 self._save_checkpoint(kwargs["model"], kwargs["trial"])
+        return None
 
-    def _maybe_log_save_evaluate(self, tr_loss: Any, grad_norm: Any, *args: Any, **kwargs: Any) -> None:
+    def _maybe_log_save_evaluate(self, tr_loss: Any, grad_norm: Any, *args: Any, **kwargs: Any) -> Any:
         """Log, save and evaluate, and end the epoch if a callback has requested that.
 
         The request is checked before the save, so that the checkpoint includes the epoch's end. It is checked
@@ -178,18 +182,19 @@ class BaseTrainer(Trainer):
             grad_norm = self._late_commit.end_step(grad_norm)
         args = tr_loss, grad_norm, *args
         self._end_epoch_if_requested()
-        super()._maybe_log_save_evaluate(*args, **kwargs)
+        result = super()._maybe_log_save_evaluate(*args, **kwargs)
         if self._end_epoch_if_requested():
-            super()._maybe_log_save_evaluate(*args, **kwargs)
+            result = super()._maybe_log_save_evaluate(*args, **kwargs)
             self.control.should_epoch_stop = False
+        return result
 
     def _end_epoch_if_requested(self) -> bool:
         return self._manager is not None and self._epochs.end_if_requested(self._data.skip_to_epoch)
 
-    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+    def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> Any:
+        save = partial(super()._save_checkpoint, model, trial, *args, **kwargs)
         if self._manager is None:
-            super()._save_checkpoint(model, trial)
-            return
+            return save()
         output_dir = Path(self._get_output_dir(trial))
         # Trainer records the best checkpoint while it saves, which only one replica does. All need the path.
         if self.state.best_global_step:
@@ -200,14 +205,14 @@ class BaseTrainer(Trainer):
         checkpoint_path = output_dir / f"checkpoint-{self.state.global_step}"
         # If all replicas have the same ``output_dir``, one elected replica writes for all.
         if self._writer.is_true_on_all_ranks(not self._totals.directories.differ):
-            self._writer.save(checkpoint_path, partial(self._write, model, trial, checkpoint_path))
-            return
+            self._writer.save(checkpoint_path, partial(self._write, save, checkpoint_path))
+            return None
         # This replica will look for the best model in its own directory, where no other replica writes.
         self._writer.requested.add(str(checkpoint_path))
         with self.manager.pause_progress("checkpoint"):
-            self._write(model, trial, checkpoint_path)
+            return self._write(save, checkpoint_path)
 
-    def _write(self, model: Any, trial: Any, checkpoint_path: Path) -> None:
+    def _write(self, save: Callable[[], Any], checkpoint_path: Path) -> Any:
         """Have Trainer write a checkpoint to a staging directory, and then move it into place."""
         best = self.state.best_model_checkpoint
         is_first_rank = self._replica.rank == 0
@@ -216,7 +221,7 @@ class BaseTrainer(Trainer):
         ) as directory:
             self._staging_dir = str(directory.parent)
             try:
-                super()._save_checkpoint(model, trial)
+                result = save()
             finally:
                 self._staging_dir = None
             self._held.save(directory, self._replica.rank)
@@ -229,16 +234,18 @@ class BaseTrainer(Trainer):
             rotate_checkpoints(str(checkpoint_path.parent), self.args.save_total_limit, best, use_mtime=True)
         if self.args.push_to_hub:
             self._push_from_checkpoint(str(checkpoint_path))
+        return result
 
-    def _get_output_dir(self, trial: Any) -> str:
-        return self._staging_dir or super()._get_output_dir(trial)
+    def _get_output_dir(self, trial: Any, *args: Any, **kwargs: Any) -> str:
+        return self._staging_dir or super()._get_output_dir(trial, *args, **kwargs)
 
-    def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
+    def _push_from_checkpoint(self, checkpoint_folder: str, *args: Any, **kwargs: Any) -> Any:
         """Skip the Hub upload while the checkpoint is in a temporary directory that is about to be moved."""
         if self._staging_dir is None:
-            super()._push_from_checkpoint(checkpoint_folder)
+            return super()._push_from_checkpoint(checkpoint_folder, *args, **kwargs)
+        return None
 
-    def _finalize_training(self, *args: Any) -> Any:
+    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         """Finish training without letting ``save_total_limit`` delete the last checkpoint.
 
         That checkpoint is needed to resume, and other replicas may still be waiting to see it on disk.
@@ -256,16 +263,17 @@ class BaseTrainer(Trainer):
         steps = self.state.global_step - vars(self).get("_initial_global_step", 0)
         self._total_loss_scalar += self._totals.mean_loss() * steps - loss
         with replaced(self.args.__dict__, {"save_total_limit": None}):
-            return super()._finalize_training(*args)
+            return super()._finalize_training(*args, **kwargs)
 
-    def _load_best_model(self) -> None:
+    def _load_best_model(self, *args: Any, **kwargs: Any) -> Any:
         """Load the best checkpoint, if it is from an earlier step.
 
         A checkpoint of the current step holds the weights that the model already has, and another replica may
         still be writing its files.
         """
         if Path(self.state.best_model_checkpoint).name != f"checkpoint-{self.state.global_step}":
-            super()._load_best_model()
+            return super()._load_best_model(*args, **kwargs)
+        return None
 
 
 def dump_progress(trainer: Any) -> str:

@@ -52,10 +52,14 @@ def scaled_loss(accelerator: Any, factor: float, replicas: int) -> Iterator[None
 
     Accelerate's collectives take their size from ``PartialState``, which does not change.
     """
-    backward = accelerator.backward
+    original = accelerator.backward
     state = accelerator.state
+
+    def scaled_backward(loss: Any, *args: Any, **kwargs: Any) -> Any:
+        return original(loss * factor, *args, **kwargs)
+
     with (
-        replaced(vars(accelerator), {"backward": lambda loss, **options: backward(loss * factor, **options)}),
+        replaced(vars(accelerator), {"backward": scaled_backward}),
         replaced(vars(state), {"num_processes": state.num_processes * replicas}),
     ):
         yield

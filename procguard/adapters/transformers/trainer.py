@@ -168,6 +168,8 @@ class ProcGuardTrainer(BaseTrainer):
         """Why this script cannot train with peers. Raised only once a peer is expected or joins."""
         self._is_nested = False
         """Whether ``training_step`` was called by this class rather than by Trainer's loop."""
+        self._further_arguments: tuple[tuple[Any, ...], dict[str, Any]] = (), {}
+        """What else Trainer's loop has passed to ``training_step``. Nested calls and retries need it too."""
         self._is_checkpoint_writer = True
         super().__init__(*args, **kwargs)
 
@@ -214,7 +216,7 @@ class ProcGuardTrainer(BaseTrainer):
         # ElasticLoader shards the training data, so Accelerate must not shard it again. Make
         # ``prepare_data_loader`` a no-op until Trainer has prepared the training loader, which it prepares
         # before any other loader.
-        self.accelerator.prepare_data_loader = lambda loader, *args, **kwargs: loader
+        self.accelerator.prepare_data_loader = lambda data_loader, *_, **__: data_loader
         if self._matches_torchrun and self._expected_replicas > 1 and drops_last_on_several_ranks(self.args):
             self.args.dataloader_drop_last = True
         # Disable persistent DataLoader workers, which keep their RNG state between evaluations. A healed
@@ -239,10 +241,10 @@ class ProcGuardTrainer(BaseTrainer):
 
     # --- setup --------------------------------------------------------------------------------------
 
-    def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
+    def get_resumed_dataloader(self, dataloader: Any, num_batches: int, *_: Any, **__: Any) -> Any:
         return dataloader  # the Manager restores the data position
 
-    def set_initial_training_values(self, args: Any, dataloader: Any) -> tuple[Any, ...]:
+    def set_initial_training_values(self, args: Any, dataloader: Any, *_: Any, **__: Any) -> tuple[Any, ...]:
         """Make Trainer run all steps as one long epoch. ``Epochs`` emits the real epoch events."""
         self.accelerator.__dict__.pop("prepare_data_loader", None)
         self._replica.detect_parallelism(self.model)
@@ -354,7 +356,9 @@ class ProcGuardTrainer(BaseTrainer):
 
     # --- the step -----------------------------------------------------------------------------------
 
-    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
+    def get_batch_samples(
+        self, epoch_iterator: Any, num_batches: int, device: Any, *_: Any, **__: Any
+    ) -> tuple[list[Any], Any]:
         """Start a step, and return its micro-batches and the loss divisor (``num_items_in_batch``).
 
         Trainer expects exactly ``gradient_accumulation_steps`` batches, so the list is padded or cut.
@@ -393,7 +397,9 @@ class ProcGuardTrainer(BaseTrainer):
                 queued.divisor = divisor
         return tokens
 
-    def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
+    def training_step(
+        self, model: Any, inputs: Any, num_items_in_batch: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
         """Train on one batch. The step's last call also trains on all remaining batches, and commits.
 
         With ``gradient_accumulation_steps=4``, Trainer makes 4 calls, whatever this replica has queued::
@@ -404,6 +410,7 @@ class ProcGuardTrainer(BaseTrainer):
         """
         if self._is_nested:
             return self._forward_and_backward(model, inputs, num_items_in_batch)
+        self._further_arguments = args, kwargs
         is_padding = 0 < len(self._remaining_batches) < self._calls_left
         if is_padding:
             self._calls_left -= 1
@@ -456,7 +463,11 @@ class ProcGuardTrainer(BaseTrainer):
             # ``weight`` is this replica's fraction of the step, or 0 if its gradients are ignored.
             if num_items_in_batch is not None and self._has_fixed_batch and self._batches.weight:
                 return self._step_as_if_all_alive(model, inputs, num_items_in_batch)
-            return super().training_step(model, inputs, num_items_in_batch)
+            return self._original_step(model, inputs, num_items_in_batch)
+
+    def _original_step(self, model: Any, inputs: Any, num_items_in_batch: Any) -> Any:
+        args, kwargs = self._further_arguments
+        return super().training_step(model, inputs, num_items_in_batch, *args, **kwargs)
 
     def _generate_for_queue(self, generations: Generations) -> None:
         prompts = [queued.inputs for queued in self._remaining_batches]
@@ -476,10 +487,10 @@ class ProcGuardTrainer(BaseTrainer):
         shows_job_totals = self._matches_torchrun and self.args.average_tokens_across_devices
         replicas = self._replicas_with_samples if shows_job_totals else 1
         if factor == replicas == 1:
-            return super().training_step(model, inputs, divisor)
+            return self._original_step(model, inputs, divisor)
         self.current_gradient_accumulation_steps *= factor
         with scaled_loss(self.accelerator, factor, replicas):  # scales only the backward pass
-            loss_to_log = super().training_step(model, inputs, divisor * (factor * replicas))
+            loss_to_log = self._original_step(model, inputs, divisor * (factor * replicas))
             return factor * loss_to_log
 
     def _commit(self, model: Any, loss: Any, run_hooks: Callable[[], None] | None = None) -> Any:
@@ -519,14 +530,14 @@ class ProcGuardTrainer(BaseTrainer):
         with evaluation(self._manager, self.args.device):
             return super().evaluate(*args, **kwargs)
 
-    def log(self, *args: Any, **kwargs: Any) -> None:
+    def log(self, *args: Any, **kwargs: Any) -> Any:
         """Log only on the first live replica, to avoid duplicate entries."""
         if self._manager is not None:
             self.state.is_world_process_zero = (
                 not self._replica.rank and WriterElection(self._manager).is_first_alive()
             )
         with nullcontext() if self.state.is_world_process_zero else without_completion_logs(self):
-            super().log(*args, **kwargs)
+            return super().log(*args, **kwargs)
 
     # --- state --------------------------------------------------------------------------------------
 
@@ -586,18 +597,19 @@ class ProcGuardTrainer(BaseTrainer):
     def _set_replica_index(self, rank: int) -> None:
         self._is_checkpoint_writer = rank == 0
 
-    def is_world_process_zero(self) -> bool:
+    def is_world_process_zero(self, *_: Any, **__: Any) -> bool:
         """Whether this process writes checkpoints and logs. The role moves to another replica on failure."""
         return self._is_checkpoint_writer and self.args.process_index == 0
 
-    def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
+    def save_model(
+        self, output_dir: str | None = None, _internal_call: bool = False, *args: Any, **kwargs: Any
+    ) -> Any:
         """Save the model, and return once its files exist.
 
         Replicas cannot wait for each other, so each writes the same files.
         """
         if _internal_call or not self._has_peers:
-            super().save_model(output_dir, _internal_call)
-            return
+            return super().save_model(output_dir, _internal_call, *args, **kwargs)
         if self._was_stopped and not self._is_checkpoint_writer:
             if self.args.process_index == 0:
                 _log.warning(
@@ -605,11 +617,12 @@ class ProcGuardTrainer(BaseTrainer):
                     "without it. Use the model that the other replicas save, or the last checkpoint",
                     output_dir or self.args.output_dir,
                 )
-            return
+            return None
         with replacing_files(Path(output_dir or self.args.output_dir)) as directory:
-            super().save_model(str(directory), True)
+            result = super().save_model(str(directory), True, *args, **kwargs)
         if self.args.push_to_hub and self._is_checkpoint_writer:
             self.push_to_hub(commit_message="Model save", revision=self.args.hub_revision)
+        return result
 
 
 def reject_unsupported_options(trainer: Any) -> None:

@@ -59,9 +59,9 @@ def patch_cli(module: Any) -> None:
 # --- versions ---------------------------------------------------------------------------------------
 
 
-def _keep_version(runs: Runs, original: Method, logger: Any) -> Any:
+def _keep_version(runs: Runs, original: Method, logger: Any, *args: Any, **kwargs: Any) -> Any:
     """Return the ``version_N`` number that this logger had before the restart, or else a new one."""
-    version = original(logger)
+    version = original(logger, *args, **kwargs)
     ledger = runs.ledger
     with tolerating_errors(type(logger).__name__):
         key = ledger.next_key(f"{type(logger).__name__} version in {absolute(logger.root_dir)}")
@@ -75,29 +75,32 @@ def _keep_version(runs: Runs, original: Method, logger: Any) -> Any:
     return version
 
 
-def _keep_slurm_version(runs: Runs, original: Method, connector: Any, logger: Any) -> None:
+def _keep_slurm_version(
+    runs: Runs, original: Method, connector: Any, logger: Any, *args: Any, **kwargs: Any
+) -> Any:
     """Give the default logger the version that it had in the job's first process.
 
     The default logger's version is the ID of the Slurm job, which a new submission changes.
     """
-    original(connector, logger)
+    result = original(connector, logger, *args, **kwargs)
     if logger is True and runs.ledger.rank == "0":
         with tolerating_errors("Lightning's default logger"):
             default = connector.trainer.logger
             if default._version is not None:
                 default._version = runs.ledger.first_value("Slurm version", default._version)
+    return result
 
 
 # --- metrics.csv ------------------------------------------------------------------------------------
 
 
-def _open_csv(runs: Runs, original: Method, writer: Any, log_dir: str) -> None:
+def _open_csv(runs: Runs, original: Method, writer: Any, log_dir: str, *args: Any, **kwargs: Any) -> None:
     """Create a CSV writer, which appends to its file if an earlier process of this job began it."""
     key = runs.ledger.next_key(f"{CSV} {absolute(log_dir)}")
     is_own = runs.ledger.get(key, False)
     # That check deletes the file.
-    with replaced(vars(writer), {"_check_log_dir_exists": lambda: None} if is_own else {}):
-        original(writer, log_dir)
+    with replaced(vars(writer), {"_check_log_dir_exists": lambda *_, **__: None} if is_own else {}):
+        original(writer, log_dir, *args, **kwargs)
     with tolerating_errors(CSV):
         if not is_own:
             runs.ledger.add_file(CSV, writer.metrics_file_path)
@@ -125,13 +128,14 @@ def _continue_csv(writer: Any) -> Iterable[dict[str, Any]]:
     return rows
 
 
-def _log_row(runs: Runs, original: Method, writer: Any, *args: Any, **kwargs: Any) -> None:
+def _log_row(runs: Runs, original: Method, writer: Any, *args: Any, **kwargs: Any) -> Any:
     """Log a row, and take it back if the file already has it."""
-    original(writer, *args, **kwargs)
+    result = original(writer, *args, **kwargs)
     with tolerating_errors(CSV):
         row = writer.metrics[-1]
         if (history := runs.history_by_writer.get(writer)) and not runs.is_new(history, _identity(row)):
             writer.metrics.pop()
+    return result
 
 
 def _identity(row: dict[str, Any]) -> tuple[str, ...]:
@@ -142,12 +146,14 @@ def _identity(row: dict[str, Any]) -> tuple[str, ...]:
 # --- guards against overwriting ---------------------------------------------------------------------
 
 
-def _is_name_taken(runs: Runs, original: Method, callback: Any, filepath: Any, trainer: Any) -> Any:
+def _is_name_taken(
+    runs: Runs, original: Method, callback: Any, filepath: Any, trainer: Any, *args: Any, **kwargs: Any
+) -> Any:
     """Return whether a checkpoint's path exists, unless an earlier attempt at this step wrote it.
 
     A repeated step replaces its checkpoint. Otherwise ``last.ckpt`` goes stale beside ``last-v1.ckpt``.
     """
-    exists = original(callback, filepath, trainer)
+    exists = original(callback, filepath, trainer, *args, **kwargs)
     is_repeated = False
     with tolerating_errors(CHECKPOINT):
         # A file that the callback already tracks is not left from a lost attempt, so its name stays taken.
@@ -160,16 +166,13 @@ def _is_name_taken(runs: Runs, original: Method, callback: Any, filepath: Any, t
     return exists and not trainer.strategy.broadcast(is_repeated)
 
 
-def _save_config(
-    runs: Runs, original: Method, callback: Any, trainer: Any, *args: Any, **kwargs: Any
-) -> None:
+def _save_config(runs: Runs, original: Method, callback: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
     """Keep the file that this job has saved. Its digest tells it apart from another job's."""
     is_guarded = False
     with tolerating_errors(CONFIG):
         is_guarded = callback.save_to_log_dir and not (callback.already_saved or callback.overwrite)
     if not is_guarded:
-        original(callback, trainer, *args, **kwargs)
-        return
+        return original(callback, trainer, *args, **kwargs)
     directory = trainer.log_dir  # a collective call
     changes = {}
     is_writing = False
@@ -190,7 +193,7 @@ def _save_config(
                 changes = {"save_to_log_dir": False}
     try:
         with replaced(vars(callback), trainer.strategy.broadcast(changes)):
-            original(callback, trainer, *args, **kwargs)
+            return original(callback, trainer, *args, **kwargs)
     finally:
         if is_writing:
             with tolerating_errors(CONFIG):

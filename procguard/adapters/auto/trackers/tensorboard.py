@@ -41,14 +41,14 @@ def patch_transformers(module: Any) -> None:
         scope.patch(module, "default_logdir", _keep_trainer_directory)
 
 
-def _keep_trainer_directory(runs: Runs, original: Method) -> Any:
+def _keep_trainer_directory(runs: Runs, original: Method, *args: Any, **kwargs: Any) -> Any:
     """Return the default log directory that Transformers chose in the job's first process.
 
     Its name has the time and the host. Only rank 0 writes to it.
     """
     if runs.ledger.rank != "0":
-        return original()
-    return runs.ledger.first_value(runs.ledger.next_key("Trainer directory"), original())
+        return original(*args, **kwargs)
+    return runs.ledger.first_value(runs.ledger.next_key("Trainer directory"), original(*args, **kwargs))
 
 
 def _keep_default_directory(runs: Runs, original: Method, writer: Any, *args: Any, **kwargs: Any) -> None:
@@ -86,14 +86,14 @@ def _open(event_type: Any, runs: Runs, original: Method, writer: Any, *args: Any
 
 def _add_event(
     runs: Runs, original: Method, writer: Any, event: Any, step: Any = None, *args: Any, **kwargs: Any
-) -> None:
+) -> Any:
     with tolerating_errors(TRACKER):
         if history := runs.history_by_writer.get(writer):
             if event.HasField("session_log"):  # the script's ``purge_step`` hides the earlier entries
                 del runs.history_by_writer[writer]
             elif event.summary.value and not runs.is_new(history, _identity(event, step)):
-                return
-    original(writer, event, step, *args, **kwargs)
+                return None
+    return original(writer, event, step, *args, **kwargs)
 
 
 def _identity(event: Any, step: Any = None) -> Hashable:

@@ -52,7 +52,7 @@ def _init(runs: Runs, original: Method, *args: Any, **kwargs: Any) -> Any:
     run = None
     key = ""
     with tolerating_errors("the job's earlier wandb run"):  # it may have been deleted
-        arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+        arguments = inspect.signature(original).bind_partial(*args).arguments | kwargs
         key = runs.ledger.next_run_key(
             f"{TRACKER} run {arguments.get('project')}/{arguments.get('job_type')}"
         )
@@ -85,9 +85,10 @@ def _allow_config_change(runs: Runs, original: Method, config: Any, *args: Any, 
     A resumed run has its earlier config, and wandb raises an error if a time or a host in it changes.
     """
     if any(config is resumed for resumed in runs.tracker_state.get(RESUMED_CONFIGS, ())):
-        # Keep the key and the value. A third argument would be ``allow_val_change``.
-        args = args[:2]
-        kwargs = kwargs | {"allow_val_change": True}
+        if len(args) > 2:  # ``allow_val_change`` follows the key and the value
+            args = (*args[:2], True, *args[3:])
+        else:
+            kwargs = kwargs | {"allow_val_change": True}
     return original(config, *args, **kwargs)
 
 
@@ -103,11 +104,12 @@ class _Axes:
         self._publish = run._metric_callback
         run._metric_callback = self._define
 
-    def _define(self, metric: Any) -> None:
-        self._publish(metric)
+    def _define(self, metric: Any, *args: Any, **kwargs: Any) -> Any:
+        result = self._publish(metric, *args, **kwargs)
         with tolerating_errors(TRACKER):
             if metric.step_metric and metric.options.step_sync:
                 self._by_pattern[metric.glob_name or metric.name] = metric.step_metric
+        return result
 
     def missing_from(self, data: Mapping[str, Any]) -> dict[str, Any]:
         return {
@@ -162,14 +164,14 @@ class _Run:
             self._axes.last_values |= call.values
             yield call.identity
 
-    def log(self, data: Any, step: Any = None, commit: bool | None = None) -> None:
+    def log(self, data: Any, step: Any = None, commit: bool | None = None, *args: Any, **kwargs: Any) -> Any:
         with tolerating_errors(TRACKER):
             # An empty call matters only if it can commit a row. The run may also outlive its job's ``scope``.
             if isinstance(data, Mapping) and (data or self._is_row_open) and scope.runs() is self._runs:
                 values = {"_timestamp": time.time()} | _plain_values(data)
                 identity = _identity(data, values, step)
                 if not self._runs.is_new(self._history, identity):
-                    return
+                    return None
                 axes = self._axes.missing_from(data)
                 values |= axes
                 self._axes.last_values |= values
@@ -179,7 +181,9 @@ class _Run:
                 call = _Call(identity, row, step is None if commit is None else bool(commit), values)
                 self._advance(call)
                 self._journal.extend([call])
-        self._log(data, step=step, commit=commit)
+        if args:
+            return self._log(data, step, commit, *args, **kwargs)
+        return self._log(data, step=step, commit=commit, **kwargs)
 
     def _advance(self, call: _Call) -> None:
         if call.row >= self._row:  # wandb ignores an earlier step

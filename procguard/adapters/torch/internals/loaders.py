@@ -87,17 +87,19 @@ def replace_fetchers(collate: Any, create: Callable[[Any, OpenFetcher], Any]) ->
     Any loaders that the dataset has itself keep their plain fetchers.
     """
 
-    def create_fetcher(kind: Any, dataset: Any, is_batched: bool, collate_fn: Any, drop_last: bool) -> Any:
-        arguments = kind, dataset, is_batched, collate_fn, drop_last
+    def create_fetcher(
+        kind: Any, dataset: Any, auto_collation: bool, collate_fn: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        arguments = kind, dataset, auto_collation, collate_fn, *args
         if collate_fn != collate:
-            return _create_fetcher(*arguments)
-        return create(dataset, partial(open_plain_fetcher, *arguments))
+            return _create_fetcher(*arguments, **kwargs)
+        return create(dataset, partial(open_plain_fetcher, *arguments, **kwargs))
 
     dataloader._DatasetKind.create_fetcher = staticmethod(create_fetcher)
 
 
-def open_plain_fetcher(*arguments: Any) -> tuple[Any, Callable[[Any], Any]]:
-    fetcher = _create_fetcher(*arguments)
+def open_plain_fetcher(*arguments: Any, **kwargs: Any) -> tuple[Any, Callable[[Any], Any]]:
+    fetcher = _create_fetcher(*arguments, **kwargs)
     return fetcher.dataset_iter, fetcher.fetch
 
 
@@ -105,11 +107,13 @@ def track_iterators(find_tracker: Callable[[DataLoader[Any]], Any]) -> None:
     """From now on, a loader for which ``find_tracker`` returns a tracker gets an iterator that calls it."""
     original = DataLoader._get_iterator
 
-    def get_iterator(loader: DataLoader[Any]) -> Any:
+    def get_iterator(loader: DataLoader[Any], *args: Any, **kwargs: Any) -> Any:
         if (tracker := find_tracker(loader)) is None:
-            return original(loader)
+            return original(loader, *args, **kwargs)
         loader.check_worker_number_rationality()
-        return iterator_class(loader, tracker)(loader, tracker)
+        iterator = iterator_class(loader, tracker)(loader, tracker, *args, **kwargs)
+        iterator.further_arguments = args, kwargs  # for ``reopen``
+        return iterator
 
     DataLoader._get_iterator = get_iterator
 
@@ -128,12 +132,14 @@ def reopen(iterator: Any, loader: DataLoader[Any]) -> None:
     A script's generator that is suspended in ``yield from loader`` cannot be given another iterator.
     """
     tracker = iterator._tracker
+    args, kwargs = iterator.further_arguments
     if isinstance(iterator, _WorkerIterator):
         iterator._shutdown_workers()
     vars(iterator).clear()
     tracker.before_reuse()
     iterator.__class__ = iterator_class(loader, tracker)
-    iterator.__init__(loader, tracker)
+    iterator.__init__(loader, tracker, *args, **kwargs)
+    iterator.further_arguments = args, kwargs
     if loader.persistent_workers and loader.num_workers:
         loader._iterator = iterator
 
@@ -159,12 +165,12 @@ class _SpentIterator(dataloader._BaseDataLoaderIter):
     through all of them, but of an old pass, only the number of batches matters (``tracker.spent``).
     """
 
-    def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
+    def __init__(self, loader: DataLoader[Any], tracker: Any, *_: Any, **__: Any) -> None:
         self._tracker = tracker
         self._index_sampler = loader._index_sampler
         self.remaining, self.batch = tracker.begin_spent_pass(loader)
 
-    def _reset(self, loader: DataLoader[Any], first_iter: bool = False) -> None:
+    def _reset(self, loader: DataLoader[Any], first_iter: bool = False, *_: Any, **__: Any) -> None:
         reopen(self, loader)
 
     def __next__(self) -> Any:
@@ -177,14 +183,14 @@ class _SpentIterator(dataloader._BaseDataLoaderIter):
 class _InProcessIterator(dataloader._SingleProcessDataLoaderIter):
     """The tracked iterator of a loader without workers, unless it reads a seekable stream."""
 
-    def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
+    def __init__(self, loader: DataLoader[Any], tracker: Any, *args: Any, **kwargs: Any) -> None:
         self._tracker = tracker
         tracker.before_iterator(loader)
         tracker.begin_pass(self)
-        super().__init__(loader)
+        super().__init__(loader, *args, **kwargs)
 
-    def _next_index(self) -> Any:
-        return self._tracker.draw(super()._next_index)
+    def _next_index(self, *args: Any, **kwargs: Any) -> Any:
+        return self._tracker.draw(partial(super()._next_index, *args, **kwargs))
 
     def catch_up(self) -> None:
         self._tracker.skip(super()._next_index)
@@ -202,17 +208,18 @@ class _InProcessIterator(dataloader._SingleProcessDataLoaderIter):
 class _InProcessStream(dataloader._SingleProcessDataLoaderIter):
     """The tracked iterator of a loader that reads a seekable stream without workers."""
 
-    def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
+    def __init__(self, loader: DataLoader[Any], tracker: Any, *args: Any, **kwargs: Any) -> None:
         self._tracker = tracker
         tracker.before_iterator(loader)
         tracker.begin_pass(self)
-        dataloader._BaseDataLoaderIter.__init__(self, loader)  # its subclass only adds the fetcher
+        # The direct base class only adds the fetcher.
+        dataloader._BaseDataLoaderIter.__init__(self, loader, *args, **kwargs)
         options = self._auto_collation, self._collate_fn, self._drop_last
         open_fetcher = partial(open_plain_fetcher, self._dataset_kind, self._dataset, *options)
         self._dataset_fetcher = tracker.stream_reader(self._dataset, open_fetcher)
 
-    def _next_index(self) -> Any:
-        return self._tracker.draw(super()._next_index)
+    def _next_index(self, *args: Any, **kwargs: Any) -> Any:
+        return self._tracker.draw(partial(super()._next_index, *args, **kwargs))
 
     def catch_up(self) -> None:
         tracker = self._tracker
@@ -241,9 +248,11 @@ class SeededIterator(dataloader._MultiProcessingDataLoaderIter):
     ``choose_seed`` gets the seed that was drawn for the workers, and returns the one to use.
     """
 
-    def __init__(self, loader: DataLoader[Any], choose_seed: Callable[[int], int]) -> None:
+    def __init__(
+        self, loader: DataLoader[Any], choose_seed: Callable[[int], int], *args: Any, **kwargs: Any
+    ) -> None:
         self.choose_seed = choose_seed
-        super().__init__(loader)
+        super().__init__(loader, *args, **kwargs)
 
     @property
     def _base_seed(self) -> int:
@@ -259,7 +268,7 @@ class _WorkerIterator(SeededIterator):
 
     is_discarding = False
 
-    def __init__(self, loader: DataLoader[Any], tracker: Any) -> None:
+    def __init__(self, loader: DataLoader[Any], tracker: Any, *args: Any, **kwargs: Any) -> None:
         self._tracker = tracker
         self.indices: dict[int, Any] = {}
         """The indices of the batches that the workers were asked for, by PyTorch's task number."""
@@ -268,11 +277,11 @@ class _WorkerIterator(SeededIterator):
         loader.worker_init_fn = worker.initialize
         loader.collate_fn = worker.collate
         try:
-            super().__init__(loader, tracker.choose_base_seed)
+            super().__init__(loader, tracker.choose_base_seed, *args, **kwargs)
         finally:
             loader.worker_init_fn, loader.collate_fn = own
 
-    def _reset(self, loader: DataLoader[Any], first_iter: bool = False) -> None:
+    def _reset(self, loader: DataLoader[Any], first_iter: bool = False, *args: Any, **kwargs: Any) -> Any:
         if not first_iter:
             self._tracker.before_reuse()
         self._tracker.begin_pass(self)
@@ -282,13 +291,13 @@ class _WorkerIterator(SeededIterator):
             for task in self._task_info.values():
                 self.discard(task[-1])
         self.is_discarding = not first_iter
-        super()._reset(loader, first_iter)
+        return super()._reset(loader, first_iter, *args, **kwargs)
 
-    def _get_data(self) -> Any:
-        number, result = super()._get_data()
+    def _get_data(self, *args: Any, **kwargs: Any) -> Any:
+        number, result, *others = super()._get_data(*args, **kwargs)
         if self.is_discarding:
             self.discard(result)
-        return number, result
+        return number, result, *others
 
     def discard(self, result: Any) -> None:
         """Report the worker's state after a batch that will never be delivered.
@@ -298,16 +307,17 @@ class _WorkerIterator(SeededIterator):
         if isinstance(result, (tuple, list)):
             self._tracker.batch_discarded(result[1])
 
-    def _next_index(self) -> Any:
+    def _next_index(self, *args: Any, **kwargs: Any) -> Any:
+        next_index = partial(super()._next_index, *args, **kwargs)
         self.is_discarding = False
         self.load_undelivered()
         if self._tracker.must_seek:
-            skipped_workers = self._tracker.seek(self.ask_workers, self._tracker.draw(super()._next_index))
+            skipped_workers = self._tracker.seek(self.ask_workers, self._tracker.draw(next_index))
         else:
-            skipped_workers = self._tracker.skip(super()._next_index)
+            skipped_workers = self._tracker.skip(next_index)
         for _ in range(skipped_workers % self._num_workers):
             next(self._worker_queue_idx_cycle)  # each batch goes to the worker that had it before
-        index = self._tracker.draw(super()._next_index)
+        index = self._tracker.draw(next_index)
         self.indices = {number: self.indices[number] for number in self._task_info}
         self.indices[self._send_idx] = index
         return index
@@ -318,7 +328,7 @@ class _WorkerIterator(SeededIterator):
         for worker, index in requests:
             self._index_queues[worker].put((worker, index))
         for _ in requests:
-            _, result = self._get_data()
+            _, result, *_ = self._get_data()
             if isinstance(result, dataloader.ExceptionWrapper):
                 self._tracker.report_lost_workers()
             self.discard(result)
@@ -327,7 +337,7 @@ class _WorkerIterator(SeededIterator):
         """Send each worker its request in place of indices, and wait for all replies."""
         for worker, request in requests.items():
             self._index_queues[worker].put((worker, request))
-        replies = dict(self._get_data() for _ in requests)
+        replies = dict(self._get_data()[:2] for _ in requests)
         for reply in replies.values():
             if isinstance(reply, dataloader.ExceptionWrapper):
                 reply.reraise()

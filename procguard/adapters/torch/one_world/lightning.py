@@ -171,7 +171,7 @@ class _Loop:
         wrap(patches, self._fit, "setup_data", self._setup_data)
         wrap(patches, trainer, "_run_stage", self._run_stage)
 
-    def _run_stage(self, original: Method) -> Any:
+    def _run_stage(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         # Lightning's Tuner runs the same loops before this point, and those runs must not be saved.
         patches = self._patches
         wrap(patches, self._fit, "on_run_start", self._begin_training)
@@ -189,45 +189,47 @@ class _Loop:
         wrap(patches, self._trainer.precision_plugin, "_after_closure", self._begin_update)
         wrap(patches, self._epoch_loop.val_loop, "_evaluation_step", with_progress)
         wrap(patches, self._fit, "on_run_end", self._finish)
-        return original()
+        return original(*args, **kwargs)
 
-    def _setup_data(self, original: Method) -> None:
+    def _setup_data(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Record the state from which the training loaders are created, and track their first ``iter``."""
         if self._fit._combined_loader is not None and not self._fit._should_reload_train_dl:
-            original()
-            return
+            return original(*args, **kwargs)
         self._creation = creation_now(self._trainer)
         with ExitStack() as stack:
             stack.enter_context(self._position.creating_loaders())
             wrap(stack, self._fit, "_load_combined_loader_states", partial(self._before_first_iter, stack))
-            original()
+            return original(*args, **kwargs)
 
-    def _before_first_iter(self, rest_of_setup: ExitStack, original: Method) -> None:
+    def _before_first_iter(
+        self, rest_of_setup: ExitStack, original: Method, *args: Any, **kwargs: Any
+    ) -> Any:
         layers = self._position.layers
         # A *hidden* iterator, such as a generator, has a position that cannot be read or reset.
         self._keeps_iterator = layers.belong_to(self._loaders) and bool(layers.kept_iterators().hidden)
         self._position.follow(self._loaders)
-        original()
+        result = original(*args, **kwargs)
         self._position.begin_epoch()
         # Lightning calls ``iter`` later in ``setup_data``, so ``fetching`` stays open until that returns.
         rest_of_setup.enter_context(self._position.fetching())
+        return result
 
     @property
     def caveat(self) -> str:
         return self._position.caveat
 
-    def _setup_validation_data(self, original: Method) -> None:
+    def _setup_validation_data(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         validation = self._epoch_loop.val_loop
         if validation._combined_loader is None or validation._should_reload_val_dl:
             self._validation_creation = creation_now(self._trainer)
-        original()
+        return original(*args, **kwargs)
 
     @property
     def _loaders(self) -> list[Any]:
         return list(getattr(self._fit._combined_loader, "flattened", ()))
 
-    def _begin_training(self, original: Method) -> None:
-        original()
+    def _begin_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
         trainer = self._trainer
         require_hooks(trainer, FETCHER_HOOKS)
         wrap(self._patches, self._epoch_loop.val_loop, "setup_data", self._setup_validation_data)
@@ -268,6 +270,7 @@ class _Loop:
         )
         self._total_batches = self._epoch_loop.batch_progress.total.ready
         self._skip_lightnings_signal_handlers()
+        return result
 
     def _skip_lightnings_signal_handlers(self) -> None:
         """Keep only the script's handlers. Lightning's start collectives, which the other ranks may not."""
@@ -337,7 +340,7 @@ class _Loop:
                 parameter.grad = gradient.to(parameter.device, copy=True)
         return []
 
-    def _begin_epoch(self, original: Method) -> None:
+    def _begin_epoch(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if not self._session.is_resuming:
             self._epoch_began_at = self._trainer.global_step
         elif self._saved["position"] is None:
@@ -352,7 +355,7 @@ class _Loop:
             self._epoch_began_at = self._saved.get("epoch_began_at", self._trainer.global_step)
         # ``showing_whole_epoch`` only corrects the total of the progress bar.
         with self._session.repeating_hooks(), showing_whole_epoch(self._trainer, self._epoch_began_at):
-            original()
+            return original(*args, **kwargs)
 
     def _restore_loaders(self) -> None:
         trainer = self._trainer
@@ -370,7 +373,7 @@ class _Loop:
             create_loaders_again(trainer, self._epoch_loop.val_loop, validation)
             trainer.training = True
 
-    def _begin_batches(self, original: Method, fetcher: Any) -> None:
+    def _begin_batches(self, original: Method, data_fetcher: Any, *args: Any, **kwargs: Any) -> Any:
         """Begin the epoch's pass over the loaders. Which code calls ``iter`` for it depends on the case:
 
         - In ProcGuard's resume, ``_return_to_position`` does.
@@ -385,12 +388,13 @@ class _Loop:
             elif self._trainer.current_epoch > 0 and not is_from_ckpt_path:
                 self._position.begin_epoch()
                 stack.enter_context(self._position.fetching())
-            original(fetcher)
+            result = original(data_fetcher, *args, **kwargs)
         self._skipped = self._epoch_loop.batch_progress.current.ready
         if self._session.is_resuming:
             with self._session.returning():
-                self._return_to_position(fetcher)
+                self._return_to_position(data_fetcher)
             self._total_batches = self._epoch_loop.batch_progress.total.ready
+        return result
 
     def _return_to_position(self, fetcher: Any) -> None:
         trainer = self._trainer
@@ -440,7 +444,7 @@ class _Loop:
         # The repeated fetches have been counted. A stateful loader loads its position, and repeats none.
         fetcher.fetched += self._skipped + (0 if position["stateful"] is None else position["batches"])
 
-    def _advance(self, original: Method, fetcher: Any) -> None:
+    def _advance(self, original: Method, data_fetcher: Any, *args: Any, **kwargs: Any) -> Any:
         """Run one batch. First end the previous step, unless its gradients are still accumulating."""
         trainer = self._trainer
         engine = self._trainer.strategy.model
@@ -450,34 +454,36 @@ class _Loop:
         else:
             is_accumulating = self._epoch_loop.batch_progress.current.ready % trainer.accumulate_grad_batches
         # A loop that ``ckpt_path`` has restarted may still owe a validation.
-        if not (is_accumulating or self._epoch_loop.restarting or fetcher.done):
+        if not (is_accumulating or self._epoch_loop.restarting or data_fetcher.done):
             self._end_step()
         with ExitStack() as patches:
-            wrap(patches, fetcher, "_start_profiler", self._before_fetch)
-            wrap(patches, fetcher, "_stop_profiler", self._after_fetch)
+            wrap(patches, data_fetcher, "_start_profiler", self._before_fetch)
+            wrap(patches, data_fetcher, "_stop_profiler", self._after_fetch)
             self._open_fetch = patches.enter_context(ExitStack())
-            original(fetcher)
+            return original(data_fetcher, *args, **kwargs)
 
-    def _before_fetch(self, original: Method) -> None:
-        original()
+    def _before_fetch(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
         self._open_fetch.enter_context(self._position.fetching())
+        return result
 
-    def _after_fetch(self, original: Method) -> None:
+    def _after_fetch(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._open_fetch.close()
-        original()
+        return original(*args, **kwargs)
 
-    def _begin_batch(self, original: Method, batch: Any, *args: Any, **kwargs: Any) -> None:
+    def _begin_batch(self, original: Method, batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Pass a training batch to the resume check, which compares it after a restart."""
         if self._trainer.training:
             self._session.batch_fetched(batch)
-        original(batch, *args, **kwargs)
+        return original(batch, *args, **kwargs)
 
-    def _begin_update(self, original: Method, *args: Any, **kwargs: Any) -> None:
+    def _begin_update(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Start the ranks' vote on a snapshot or a stop now, so that it overlaps with the update."""
-        original(*args, **kwargs)
+        result = original(*args, **kwargs)
         # With manual optimization, a batch can have several updates, so its final step is not known yet.
         if self._trainer.lightning_module.automatic_optimization:
             self._session.update_began(self._trainer.global_step + 1)
+        return result
 
     def _end_step(self) -> None:
         # A step can end only if a batch has run since the last one.
@@ -485,9 +491,9 @@ class _Loop:
             self._total_batches = total
             self._session.step_ended(self._trainer.global_step)
 
-    def _finish(self, original: Method) -> None:
+    def _finish(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._position.is_finished = True
         if not self._session.is_resuming:
             self._end_step()
         self._session.close()
-        original()
+        return original(*args, **kwargs)

@@ -55,7 +55,10 @@ class ModelDirectories:
                 callback.dirpath = dirpath
 
 
-def _remove_if_own(callback: Any, original: Callable[..., Any], trainer: Any, filepath: str) -> None:
+def _remove_if_own(
+    callback: Any, original: Callable[..., Any], trainer: Any, filepath: str, *args: Any, **kwargs: Any
+) -> Any:
     """Delete only inside ``dirpath``. A copied job's list of best models still names the original's files."""
     if str(filepath).startswith(f"{str(callback.dirpath).rstrip('/')}/"):
-        original(trainer, filepath)
+        return original(trainer, filepath, *args, **kwargs)
+    return None

@@ -95,9 +95,9 @@ def showing_whole_epoch(trainer: Any, began_at: int) -> Iterator[None]:
     """
     trained = trainer.global_step - began_at
 
-    def begin_bar(original: Callable[..., Any], *args: Any) -> None:
+    def begin_bar(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with replaced(vars(trainer.fit_loop.epoch_loop), {"max_steps": trainer.max_steps + trained}):
-            original(*args)
+            return original(*args, **kwargs)
 
     with ExitStack() as patches:
         if trained and trainer.max_steps > 0 and trainer.progress_bar_callback is not None:
@@ -174,13 +174,13 @@ class EpochSums:
             elif result.is_tensor:
                 del self._results[key]
 
-    def update_metrics(self, original: Callable[..., Any], key: str, *args: Any, **kwargs: Any) -> None:
+    def update_metrics(self, original: Callable[..., Any], key: str, *args: Any, **kwargs: Any) -> Any:
         """Wrap Lightning's update of a metric, so that the first one after a resume adds to the saved sum."""
         if (sums := self._sums.pop(key, None)) is not None:
             vars(self._results[key]).update(sums)
-        original(key, *args, **kwargs)
+        return original(key, *args, **kwargs)
 
-    def end_epoch(self, original: Callable[..., Any]) -> None:
+    def end_epoch(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Add the names that the module has logged in this epoch, but not since the resume.
 
         This wraps the fit loop's ``on_advance_end``, which reports the epoch's metrics.
@@ -196,9 +196,10 @@ class EpochSums:
             with replaced(vars(module), {"_current_fx_name": arguments.pop("hook")}):
                 package_of(self._trainer).LightningModule.log(module, value=0.0, batch_size=1, **arguments)
             vars(self._results[key]).update(sums)
-        original()
+        result = original(*args, **kwargs)
         for key in missing:
             del self._results[key]  # Lightning rejects a later call whose other arguments differ
+        return result
 
 
 def _call_of(meta: Any) -> dict[str, Any]:

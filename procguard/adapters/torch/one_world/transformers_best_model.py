@@ -25,17 +25,15 @@ NOT_WEIGHTS = ("optimizer", "scheduler", "scaler", "rng_state", "trainer_state",
 _log = logging.getLogger(__name__)
 
 
-def load_best_model(
-    original: Callable[[], Any], trainer: Any, directory: Location, *, was_complete: bool
-) -> Any:
-    """Wrap ``Trainer._load_best_model``. ``was_complete`` means that this process has not trained."""
+def load_best_model(load: Callable[[], Any], trainer: Any, directory: Location, *, was_complete: bool) -> Any:
+    """``load`` is ``Trainer._load_best_model``. ``was_complete`` means that this process has not trained."""
     state = trainer.state
     kept = KeptFiles(directory)
     with pause_progress("checkpoint"):
         if was_complete and (index := kept.index_at(state.global_step)):
             with kept.local_root(index) as path, replaced(vars(state), {"best_model_checkpoint": str(path)}):
-                return original()
-        result = original()
+                return load()
+        result = load()
         if trainer.is_world_process_zero():
             checkpoint = Path(state.best_model_checkpoint)
             kept.store(checkpoint, _weight_files(checkpoint), state.global_step)

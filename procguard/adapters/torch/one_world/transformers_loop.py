@@ -345,10 +345,11 @@ class Loop:
         """Evaluate, except in a resume: ``eval_on_start`` has had its evaluation before the restart."""
         return None if self._session.is_resuming else original(*args, **kwargs)
 
-    def _load_rng_state(self, original: Method, path: Any) -> None:
+    def _load_rng_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         # The Trainer's own checkpoint must not overwrite the RNG state that ProcGuard has restored.
         if not self._has_loaded:
-            original(path)
+            return original(*args, **kwargs)
+        return None
 
     @property
     def _is_epoch_already_trained(self) -> bool:
@@ -400,12 +401,12 @@ class Loop:
             self._skipped = 0
             self._position.begin_epoch()
 
-    def _fetch(self, original: Method, iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
+    def _fetch(self, original: Method, epoch_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
         self._recording_iter.close()
         if self._session.is_resuming:
             self._return_to_position()
         self._end_step()
-        batches = self._followed(iterator if self._iterator is None else self._iterator)
+        batches = self._followed(epoch_iterator if self._iterator is None else self._iterator)
         result = original(batches, *args, **kwargs)
         # ``get_batch_samples`` returns the step's batches first.
         self._batches += len(result[0])
@@ -490,7 +491,8 @@ class Loop:
             # would now delete the later training's checkpoints in the same ``output_dir``.
             self._patches.enter_context(replaced(vars(self._trainer.args), {"save_total_limit": None}))
 
-    def _load_best_model(self, original: Method) -> Any:
+    def _load_best_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        load = partial(original, *args, **kwargs)
         return load_best_model(
-            original, self._trainer, self._training.directory, was_complete=not self._has_fetched
+            load, self._trainer, self._training.directory, was_complete=not self._has_fetched
         )

@@ -89,7 +89,7 @@ class SingleFunctionLoop(Loop):
         self._is_first_fetch = True
         return control
 
-    def _fetch(self, original: Method, iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
+    def _fetch(self, original: Method, epoch_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
         if self._is_first_fetch:
             self._is_first_fetch = False
             self._loader = self._variables["epoch_dataloader"]  # ``resume_from_checkpoint`` replaces it
@@ -100,7 +100,7 @@ class SingleFunctionLoop(Loop):
         if self._fetches_to_skip:  # the loop always makes the fetches of a whole epoch
             self._fetches_to_skip -= 1
             return [], None
-        return super()._fetch(original, iterator, *args, **kwargs)
+        return super()._fetch(original, epoch_iterator, *args, **kwargs)
 
     def _on_epoch_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._is_epoch_ending = True

@@ -87,18 +87,18 @@ class SplitLoop(Loop):
             kwargs["learning_rate"] = self._last_step["rate"]
         return original(tr_loss, grad_norm, *args, **kwargs)
 
-    def _init_training_state(self, original: Method, *args: Any, **kwargs: Any) -> tuple[int, int]:
+    def _init_training_state(self, original: Method, *args: Any, **kwargs: Any) -> tuple[Any, ...]:
         # A snapshot can be loaded only later, and may be older than the Trainer's own checkpoint.
-        self._first_epoch, self._skipped = original(*args, **kwargs)
+        self._first_epoch, self._skipped, *others = original(*args, **kwargs)
         # So the Trainer starts at epoch 0, and ``_run_epoch`` returns immediately for the trained epochs.
-        return 0, 0
+        return 0, 0, *others
 
-    def _run_epoch(self, original: Method, **arguments: Any) -> None:
+    def _run_epoch(self, original: Method, *args: Any, **arguments: Any) -> Any:
         trainer = self._trainer
         if self._is_epoch_already_trained:
             trainer.control.should_training_stop = self._is_already_finished
             self._epoch += 1
-            return
+            return None
         # ``_begin_batches`` opens a context in this stack, which records the Trainer's ``iter`` call.
         with self._recording_iter:
             self._begin_batches(arguments["train_dataloader"], arguments["steps_in_epoch"])
@@ -108,11 +108,14 @@ class SplitLoop(Loop):
                 arguments["resume_from_checkpoint"] = "ProcGuard"
             trained = self._skipped + self._batches
             arguments |= {"epochs_trained": self._first_epoch, "steps_trained_in_current_epoch": trained}
-            original(**arguments)
+            result = original(*args, **arguments)
         self._end_epoch()
+        return result
 
-    def _skip_batches(self, original: Method, loader: Any, *_: Any, **__: Any) -> Any:
-        self._loader = original(loader, self._skipped) if self._skipped else loader
+    def _skip_batches(
+        self, original: Method, dataloader: Any, num_batches: int = 0, *args: Any, **kwargs: Any
+    ) -> Any:
+        self._loader = original(dataloader, self._skipped, *args, **kwargs) if self._skipped else dataloader
         return self._loader
 
     def _finalize_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:

@@ -9,6 +9,9 @@ import pytest
 pytest.importorskip("transformers.trainer")
 pytest.importorskip("lightning")
 
+import torch
+
+from procguard.adapters.torch.one_world import trainer_session
 from procguard.errors import UsageError
 from tests.adapters.torch.one_world.trainers import STEPS, with_lightning, with_transformers
 from tests.harness.auto_prepare import auto_prepared
@@ -55,3 +58,52 @@ def test_a_new_version_with_all_hooks_trains(train, tmp_path, monkeypatch):
     with auto_prepared(tmp_path / "run"):
         train(tmp_path, lambda _, step: steps.append(step))
     assert len(steps) == STEPS
+
+
+@pytest.fixture
+def extended_functions(monkeypatch):
+    """Imitate a release in which each wrapped function has a new required argument, and a result.
+
+    Returns the names of the functions that have received the argument.
+    """
+    wrapper_class = trainer_session._Wrapper
+    called = set()
+    new_result = object()
+
+    def extend(wrapper, original):
+        def call(*args, **kwargs):
+            results = []
+
+            def extended(*args, new_argument, **kwargs):
+                called.add(getattr(original, "__name__", ""))
+                results.append(original(*args, **kwargs))
+                return new_result if results[-1] is None else results[-1]
+
+            result = wrapper_class(wrapper, extended)(*args, new_argument=True, **kwargs)
+            if results and results[-1] is None:
+                assert result is new_result, original
+                return None
+            return result
+
+        return call
+
+    monkeypatch.setattr(trainer_session, "_Wrapper", extend)
+    return called
+
+
+@pytest.mark.parametrize(("train", "hook"), [(with_transformers, "_run_epoch"), (with_lightning, "advance")])
+def test_a_release_with_new_arguments_and_results_resumes(train, hook, extended_functions, tmp_path):
+    def fail(_, step):
+        if step == 4:
+            raise OSError("a transient fault")
+
+    with auto_prepared(tmp_path / "reference"):
+        reference = train(tmp_path)
+    with auto_prepared(tmp_path / "run", checkpoint_every=1), pytest.raises(OSError, match="transient"):
+        train(tmp_path, fail)
+    steps = []
+    with auto_prepared(tmp_path / "run"):
+        resumed = train(tmp_path, lambda _, step: steps.append(step))
+    assert steps[0] > 1
+    assert hook in extended_functions
+    torch.testing.assert_close(resumed.model.state_dict(), reference.model.state_dict(), rtol=0, atol=0)
