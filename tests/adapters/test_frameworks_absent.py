@@ -28,12 +28,10 @@ def test_importing_an_adapter_without_its_framework_fails_with_an_install_hint(
 @pytest.mark.parametrize(
     ("adapter", "version", "supported_versions"),
     [
-        ("lightning", "2.5.6", "Lightning >=2.6,<3"),
-        ("lightning", "3.0.0", "Lightning >=2.6,<3"),
-        ("accelerate", "1.2.1", "Accelerate >=1.3,<2"),
-        ("transformers", "4.57.1", "Transformers 5"),
-        ("transformers", "5.2.0", "5.3 or later of Transformers 5"),
-        ("transformers", "6.0.0.dev0", "Transformers 5"),
+        ("lightning", "2.5.6", "Lightning >=2.6"),
+        ("accelerate", "1.2.1", "Accelerate >=1.3"),
+        ("transformers", "4.57.1", "Transformers >=5.3"),
+        ("transformers", "5.2.0", "Transformers >=5.3"),
     ],
 )
 def test_importing_an_adapter_with_an_unsupported_framework_version_names_both_versions(

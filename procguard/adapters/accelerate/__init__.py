@@ -6,15 +6,12 @@ This package uses only Accelerate's public API.
 from __future__ import annotations
 
 from procguard.adapters.requirements import explain_missing
+from procguard.adapters.tested_versions import require_for_replicas
 
 with explain_missing(__name__, "'.[accelerate]'", accelerate="Accelerate"):
     import accelerate
 
-if not (1, 3) <= tuple(int(part) for part in accelerate.__version__.split(".")[:2]) < (2, 0):
-    raise ImportError(
-        f"procguard.adapters.accelerate requires Accelerate >=1.3,<2, but {accelerate.__version__} is "
-        "installed. In ProcGuard's clone, run: pip install '.[accelerate]'"
-    )
+    require_for_replicas("accelerate", accelerate.__version__)
 
 from procguard.adapters.accelerate.accelerator import Accelerator
 from procguard.adapters.accelerate.seeding import set_seed

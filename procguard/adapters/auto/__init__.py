@@ -25,6 +25,7 @@ from procguard.adapters.auto.mode import ModeChoice
 from procguard.adapters.auto.trackers import patch_trackers
 from procguard.adapters.auto.trackers.scope import scope as tracker_scope
 from procguard.adapters.auto.trials import trials
+from procguard.adapters.tested_versions import warn_of_untested_versions
 from procguard.client.script_exit import Ending, script_exit
 from procguard.env import PREPARED_SUFFIX, TrainerSettings
 from procguard.errors import UsageError
@@ -230,6 +231,7 @@ class _Patches:
     def _report(self, change: str) -> None:
         """Tell the launcher that a trainer was found, and log ``change`` unless it is empty."""
         self._has_found_trainer = True
+        warn_of_untested_versions()
         if (departure := TrainerSettings.read().departure_file) is not None:
             with suppress(OSError):
                 departure.with_suffix(PREPARED_SUFFIX).touch()

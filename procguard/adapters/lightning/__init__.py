@@ -10,17 +10,12 @@ This package is for jobs with replicas. ``adapters.torch.one_world.lightning`` s
 from __future__ import annotations
 
 from procguard.adapters.requirements import explain_missing
+from procguard.adapters.tested_versions import require_for_replicas
 
 with explain_missing(__name__, "'.[lightning]'", lightning="Lightning"):
     import lightning
 
-if not (2, 6) <= tuple(int(part) for part in lightning.__version__.split(".")[:2]) < (3, 0):
-    # The version range is restricted because the adapter relies on Lightning's private loop counters.
-    raise ImportError(
-        f"procguard.adapters.lightning requires Lightning >=2.6,<3, but {lightning.__version__} is "
-        "installed. In ProcGuard's clone, run: pip install '.[lightning]' 'lightning>=2.6,<3'. "
-        "Without replicas, --auto-prepare supports Lightning from 2.2"
-    )
+    require_for_replicas("lightning", lightning.__version__)
 
 from procguard.adapters.lightning.strategy import ProcGuardStrategy
 

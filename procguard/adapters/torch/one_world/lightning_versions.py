@@ -12,7 +12,7 @@ from typing import Any
 from procguard.adapters.torch.one_world.lightning_hooks import package_of
 from procguard.adapters.torch.one_world.versions import Versions
 
-VERSIONS = Versions(oldest="2.2", newest="2.6")
+VERSIONS = Versions.of("lightning")
 HOOKS = (
     "_run_stage",
     "_logger_connector.on_batch_start",

@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from procguard.adapters.auto.mode import Training
+from procguard.adapters.tested_versions import minor_release
 from procguard.adapters.torch.one_world.edits.arguments import TRANSFORMERS_TERMS
 from procguard.adapters.torch.one_world.edits.settings import InitialModel, TrainerScriptSettings
 from procguard.adapters.torch.one_world.manager import OneWorldManager, offering
@@ -22,7 +23,6 @@ from procguard.adapters.torch.one_world.trainer_session import (
 from procguard.adapters.torch.one_world.transformers_loop import Loop, Method
 from procguard.adapters.torch.one_world.transformers_single import SingleFunctionLoop
 from procguard.adapters.torch.one_world.transformers_split import SplitLoop
-from procguard.adapters.torch.one_world.versions import minor_release
 from procguard.system.logs import once_per_console
 
 SPLIT_FROM = (5, 3)

@@ -66,7 +66,7 @@ from procguard.snapshots.state_keys import LOOP_PART
 from procguard.system.logs import once_per_console
 
 Method = Callable[..., Any]
-VERSIONS = Versions(oldest="4.51", newest="5.27")
+VERSIONS = Versions.of("transformers")
 NOT_RESTORED = (
     "accelerator",
     "callback_handler",

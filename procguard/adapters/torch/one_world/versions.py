@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any
 
+from procguard.adapters.tested_versions import TESTED, minor_release
 from procguard.errors import UsageError
+
+__all__ = ["Versions", "minor_release"]
 
 
 @dataclass(frozen=True)
@@ -17,6 +19,10 @@ class Versions:
 
     oldest: str
     newest: str
+
+    @classmethod
+    def of(cls, package: str) -> Versions:
+        return cls(TESTED[package].oldest, TESTED[package].newest)
 
     def require(self, package: Any, trainer: Any, hooks: Iterable[str]) -> None:
         """Raise ``UsageError`` if the package is too old, or if the trainer lacks a hook.
@@ -36,10 +42,6 @@ class Versions:
             f"Versions {self.oldest} to {self.newest} work: run "
             f"pip install '{name}>={self.oldest},<{major}.{minor + 1}', or remove --auto-prepare"
         )
-
-
-def minor_release(version: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", version)[:2]))
 
 
 def _has(owner: Any, path: str) -> bool:

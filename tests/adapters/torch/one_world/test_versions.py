@@ -52,12 +52,15 @@ def test_an_old_version_is_named(train, version, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("train", PACKAGES)
-def test_a_new_version_with_all_hooks_trains(train, tmp_path, monkeypatch):
-    monkeypatch.setattr(sys.modules[PACKAGES[train]], "__version__", "19.0.0.dev0")
+def test_a_new_version_with_all_hooks_trains_and_is_named(train, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("procguard.adapters.tested_versions._named", set())
+    for module in (PACKAGES[train], PACKAGES[train].partition(".")[0]):
+        monkeypatch.setattr(sys.modules[module], "__version__", "19.0.0.dev0")
     steps = []
     with auto_prepared(tmp_path / "run"):
         train(tmp_path, lambda _, step: steps.append(step))
     assert len(steps) == STEPS
+    assert caplog.text.count("19.0.0.dev0") == 1
 
 
 @pytest.fixture

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
+from procguard.adapters.tested_versions import warn_of_untested_versions
 from procguard.adapters.torch.groups.group import ProcessGroupGloo, ProcessGroupNCCL
 from procguard.adapters.torch.groups.rank_group import select_gloo_interface
 from procguard.adapters.torch.groups.rank_values import all_gather_values
@@ -95,6 +96,7 @@ class ReplicaBuilder:
 
         ``hooks`` is ignored, and remains for callers that were written for an older release.
         """
+        warn_of_untested_versions()
         arguments = self.options.manager_arguments()
         arguments.update(rank=self.rank, world_size=self.ranks)
         if not arguments.get("pg"):
