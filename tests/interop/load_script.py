@@ -30,6 +30,8 @@ if features & ADAPTERS.keys():
 else:
     model, problems = AutoModelForCausalLM.from_pretrained("exported", output_loading_info=True)
     assert not any(problems.values()), problems
+    if "converted" in features:
+        assert load_file("exported/model.safetensors").keys() == load_file("base/model.safetensors").keys()
     assert model.config.architectures == [type(model).__name__]
     assert (model.get_input_embeddings().weight is model.get_output_embeddings().weight) == (
         "tied" in features

@@ -33,6 +33,7 @@ METHODS = [
 ]
 VARIANTS = ["lora named", "lora two", "lora injected", "lora resized tied", "head tied", "tokens tied"]
 SHARDED = ["ddp tied", "fsdp2 tied", "fsdp2 lora", "fsdp1 tied", "fsdp1 flat tied", "fsdp1 head"]
+SHARDED += ["fsdp2 mixtral", "fsdp1 mixtral"]
 
 
 @pytest.fixture(scope="module")
@@ -73,7 +74,7 @@ def assert_loads(job, server, features, script="load"):
 def assert_exports(job, server, features, ranks=1):
     train(job, server, features, ranks)
     export(job, "--step=2", "--format", "peft" if {*METHODS} & {*features.split()} else "transformers")
-    assert_loads(job, server, features)
+    assert_loads(job, server, f"{features} converted")
 
 
 @pytest.mark.subset("head")
@@ -88,6 +89,11 @@ def test_exports_load_with_transformers_4_and_peft_0_17(features, job, old_serve
     assert_exports(job, old_server, features)
 
 
+@pytest.mark.release
+def test_exports_equal_the_files_of_transformers_4(job, old_server):
+    assert_loads(job, old_server, "tied gemma3 llava qwen2_5_vl mixtral", "architectures")
+
+
 @pytest.mark.subset("fsdp1 tied")
 @pytest.mark.parametrize("features", SHARDED)
 def test_the_shards_of_three_ranks_are_merged(features, job, server):
@@ -95,7 +101,7 @@ def test_the_shards_of_three_ranks_are_merged(features, job, server):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("features", ["zero2 tied", "zero3 tied", "zero3 lora"])
+@pytest.mark.parametrize("features", ["zero2 tied", "zero3 tied", "zero3 lora", "zero3 mixtral"])
 def test_a_deepspeed_job_is_exported(features, job, deepspeed_server):
     assert_exports(job, deepspeed_server, features, ranks=3)
 

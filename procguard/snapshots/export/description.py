@@ -67,5 +67,7 @@ class Description(Struct, omit_defaults=True):
     flat: dict[str, FlatSlice] = {}
     groups: list[list[int]] = []
     """The ranks whose shards are concatenated, in order."""
+    conversion: bytes | None = None
+    """The packed ``Conversion`` of the Transformers model's weights."""
     problems: dict[str, str] = {}
     """Why one of the fields above could not be recorded, by its name."""

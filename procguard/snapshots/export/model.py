@@ -32,6 +32,7 @@ class StoredModel:
     Attributes:
         state: the whole saved state of that rank, with placeholders for tensors.
         description: None if an earlier release wrote the checkpoint.
+        stage_descriptions: the description of each pipeline stage, or else only ``description``.
         other_values: the entries of the state dict that are not tensors.
     """
 
@@ -48,13 +49,17 @@ class StoredModel:
             )
         self.state = skeleton(parts[0])
         self.description = _description_in(self.state)
+        self.stage_descriptions = [self.description]
         if _engine_shards(self.state):
             self._add_flat_tensors()
             return
         # Unless the ranks are pipeline stages, the first part names all weights.
         is_one_model = parts[0].is_symmetric or ENGINE_KEY in self.state.get("state", ())
         for part in parts[:1] if is_one_model else parts:
-            for key, node in skeleton(part)["model"].items():
+            state = skeleton(part)
+            if (description := _description_in(state)) not in self.stage_descriptions:
+                self.stage_descriptions.append(description)
+            for key, node in state["model"].items():
                 self._add(key, node)
 
     def tensor_at(self, node: TensorNode, name: str) -> Tensor:

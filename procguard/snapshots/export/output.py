@@ -30,7 +30,7 @@ _MODEL_FILE = re.compile(r"(adapter_)?model(-\d+-of-\d+)?\.safetensors(\.index\.
 def write_export(
     export: Export, checkpoint: StoredCheckpoint, training: Location, output: Path, on_progress: OnProgress
 ) -> int:
-    """Write the file or directory ``output``, with at most one tensor in memory. Returns its size."""
+    """Write the file or directory ``output``, one tensor at a time. Returns its size."""
     total = sum(tensor.length for tensor in export.tensors)
     done = 0
 

@@ -7,6 +7,7 @@ flat buffer that holds many tensors. A *mask* comes from ``torch.nn.utils.prune`
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import product
 from math import prod
 from typing import NamedTuple
@@ -49,6 +50,8 @@ class Tensor(NamedTuple):
     """If set, the chunks are an engine's consecutive flat shards, and the tensor begins at this element."""
     mask: Tensor | None = None
     """If set, floating-point zeros and ones of the same shape, by which ``read_tensor`` multiplies."""
+    compute: Callable[[Reader], memoryview] | None = None
+    """If set, this builds the tensor from others, to which the chunks belong."""
 
     @property
     def item_bytes(self) -> int:
@@ -79,6 +82,9 @@ Reader = Callable[[Tensor], Iterator[memoryview]]
 
 def read_tensor(checkpoint: StoredCheckpoint, tensor: Tensor) -> Iterator[memoryview]:
     """Yield a tensor's bytes, each piece valid until the next. Raises ``Damaged`` for a wrong checksum."""
+    if tensor.compute is not None:
+        yield tensor.compute(partial(read_tensor, checkpoint))
+        return
     if any(chunk.length != prod(chunk.sizes) * tensor.item_bytes for _, chunk in tensor.chunks):
         raise Damaged(f"part of {tensor.name!r} is missing")
     if tensor.mask is not None:

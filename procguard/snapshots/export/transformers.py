@@ -10,6 +10,7 @@ from collections import Counter
 from typing import Any
 
 from procguard.errors import UsageError
+from procguard.snapshots.export.conversion import CannotConvert, Conversion, convert
 from procguard.snapshots.export.description import Description, TransformersModel
 from procguard.snapshots.export.model import StoredModel
 from procguard.snapshots.export.peft import WRAPPER_PREFIX
@@ -46,11 +47,31 @@ def plan_transformers(model: StoredModel, config: dict[str, Any] | None) -> Expo
     # With the recorded configuration, ``from_pretrained`` ties these weights again. Another one may not.
     if config is None:
         tensors = {name: tensor for name, tensor in tensors.items() if name not in recorded.tied}
+    try:
+        tensors = convert(tensors, _conversions(model))
+    except CannotConvert as reason:
+        export.warnings.append(
+            f"the weights keep the names and layout of the live model, because {reason}. For some "
+            "architectures, these differ from the ones that other tools expect. To convert them, load the "
+            "export's weights into the original model, and call save_pretrained()."
+        )
     _add_weights(export, tensors, model.step)
     if recorded.generation_config is not None:
         export.add_json("generation_config.json", recorded.generation_config)
     export.add_json("config.json", _with_dtype(config or recorded.config, tensors))
     return export
+
+
+def _conversions(model: StoredModel) -> list[Conversion]:
+    conversions = []
+    for description in filter(None, model.stage_descriptions):
+        if problem := description.problems.get("conversion"):
+            raise CannotConvert(f"the job could not record their conversion ({problem})")
+        if description.conversion is not None:
+            conversions.append(Conversion.unpack(description.conversion))
+    if not conversions:
+        raise CannotConvert("the checkpoint does not record their conversion, as in earlier releases")
+    return conversions
 
 
 def _with_dtype(config: dict[str, Any], tensors: dict[str, Tensor]) -> dict[str, Any]:

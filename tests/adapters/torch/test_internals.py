@@ -72,6 +72,11 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
     assert "_fqns" in found.pop("internals/flat_parameters.py")
     # The export tests use these.
     assert found.pop("state/description/lightning.py") == {"_hparams_name", "_make_pruning_permanent"}
+    assert found.pop("state/description/hugging_face.py") == {
+        "_checkpoint_conversion_mapping",
+        "_keys_to_ignore_on_save",
+        "_tied_weights_keys",
+    }
     # These are Fabric's, which the tests of epoch loops use.
     assert found.pop("state/script/wrappers.py") <= {
         "_FabricModule",

@@ -12,7 +12,11 @@ from contextlib import contextmanager
 import msgspec
 from torch import nn
 
-from procguard.adapters.torch.state.description.hugging_face import describe_peft, describe_transformers
+from procguard.adapters.torch.state.description.hugging_face import (
+    describe_conversion,
+    describe_peft,
+    describe_transformers,
+)
 from procguard.adapters.torch.state.description.lightning import Hyperparameters
 from procguard.adapters.torch.state.description.live_model import LiveModel
 from procguard.snapshots.export.description import DESCRIPTION_KEY, Description
@@ -46,6 +50,9 @@ class ModelDescription:
             description.peft = describe_peft(model)
         with self._recording_problem("transformers"):
             description.transformers = describe_transformers(model)
+        if description.transformers is not None and description.peft is None:  # adapters keep their names
+            with self._recording_problem("conversion"):
+                description.conversion = describe_conversion(model)
         with self._recording_problem("lightning"):
             self._hyperparameters = Hyperparameters.of(model)
 

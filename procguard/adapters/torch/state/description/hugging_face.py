@@ -1,4 +1,4 @@
-"""Records what ``save_pretrained`` of Transformers and peft would write besides the weights.
+"""Records what ``save_pretrained`` of Transformers and peft would write, except the weights' values.
 
 The record is saved with the job, so that ``procguard checkpoints export`` needs no live model.
 """
@@ -6,12 +6,16 @@ The record is saved with the job, so that ``procguard checkpoints export`` needs
 from __future__ import annotations
 
 import json
+import re
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from procguard.adapters.tested_versions import minor_release
 from procguard.adapters.torch.state.description.live_model import LiveModel, Weight, is_instance
+from procguard.adapters.torch.state.description.tracing import StateDict, trace_conversion
 from procguard.snapshots.export.description import PeftModel, TransformersModel
 from procguard.snapshots.export.peft import adapter_of
 
@@ -35,16 +39,53 @@ def describe_transformers(model: LiveModel) -> TransformersModel | None:
 
 
 def _tied_names(module: Any, weights: dict[str, Weight]) -> list[str]:
-    """Return the weights that an export leaves out, because ``from_pretrained`` ties them to another.
-
-    Transformers 4 does not list the pairs. It ties them after loading both copies.
-    """
+    """Return the weights that an export leaves out, because ``from_pretrained`` ties them to another."""
+    if _is_transformers_4():  # it lists the copies, but not their sources
+        is_tied = module.config.get_text_config(decoder=True).tie_word_embeddings
+        copies = [name for name in module._tied_weights_keys or () if is_tied and name in weights]
+        sources = [weight for name, weight in weights.items() if name not in copies]
+        return [name for name in copies if weights[name] in sources]
     pairs = getattr(module, "all_tied_weights_keys", None) or {}
     return [
         name
         for name, source in pairs.items()
         if source not in pairs and weights.get(name) == weights.get(source)
     ]
+
+
+def describe_conversion(model: LiveModel) -> bytes:
+    """Return the packed ``Conversion`` of the model that ``describe_transformers`` has found."""
+    found = model.trained_module(_is_transformers_model)
+    assert found is not None
+    shapes = {name: weight.shape for name, weight in model.weights_under(found.prefix).items()}
+    return trace_conversion(partial(_as_saved, found.module), shapes).pack()
+
+
+def _as_saved(module: Any, weights: StateDict) -> StateDict:
+    modeling = sys.modules["transformers.modeling_utils"]
+    for name in getattr(module, "_keys_to_ignore_on_save", None) or ():
+        weights.pop(name, None)
+    if not _is_transformers_4():
+        return dict(modeling.revert_weight_conversion(module, weights))
+    # Transformers 4 only renames, and only the vision-language models that it lists.
+    ancestry = " ".join(kind.__name__.lower() for kind in type(module).__mro__)
+    if not any(family in ancestry for family in getattr(modeling, "VLMS", ())):
+        return weights
+    renamings = module._checkpoint_conversion_mapping
+    return {_published_name(name, renamings): tensor for name, tensor in weights.items()}
+
+
+def _published_name(name: str, renamings: dict[str, str]) -> str:
+    """Undo the first of ``renamings`` that fits. Each maps a pattern for published names to a live prefix."""
+    for pattern, live in renamings.items():
+        if re.search(live, name):
+            literal = re.sub(r"^\^|\(.*\)", "", pattern)  # without its anchor and its lookahead
+            return re.sub(live, literal, name)
+    return name
+
+
+def _is_transformers_4() -> bool:
+    return minor_release(sys.modules["transformers"].__version__) < (5, 0)
 
 
 def describe_peft(model: LiveModel) -> PeftModel | None:
