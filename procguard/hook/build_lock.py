@@ -33,13 +33,13 @@ def _patch(module: Any) -> None:
     release = baton.release
     wait = baton.wait
 
-    def acquire_or_take_over(self: Any) -> bool:
+    def acquire_or_take_over(self: Any, *args: Any, **kwargs: Any) -> bool:
         """Return whether this process must build. After False, PyTorch waits until its file is gone."""
         try:
             file = open(f"{self.lock_file_path}.procguard", "ab+", buffering=0)  # noqa: SIM115
             has_waited = _lock(file)
         except OSError:  # the file system has no locks
-            return bool(try_acquire(self))
+            return bool(try_acquire(self, *args, **kwargs))
         # A builder clears the marker before it unlocks, so one that is still here was left by a crash.
         if os.pread(file.fileno(), len(BUILDING), 0) == BUILDING:
             with suppress(FileNotFoundError):
@@ -51,17 +51,17 @@ def _patch(module: Any) -> None:
         file.truncate(0)
         file.write(BUILDING)
         self.procguard_file = file
-        if not (is_acquired := bool(try_acquire(self))):
+        if not (is_acquired := bool(try_acquire(self, *args, **kwargs))):
             _unlock(self)
         return is_acquired
 
-    def release_both(self: Any) -> None:
+    def release_both(self: Any, *args: Any, **kwargs: Any) -> Any:
         try:
-            release(self)
+            return release(self, *args, **kwargs)
         finally:
             _unlock(self)
 
-    def wait_and_report(self: Any) -> None:
+    def wait_and_report(self: Any, *args: Any, **kwargs: Any) -> Any:
         deadline = time.monotonic() + REPORT_AFTER_S
         while os.path.exists(self.lock_file_path) and time.monotonic() < deadline:
             time.sleep(self.wait_seconds)
@@ -72,7 +72,7 @@ def _patch(module: Any) -> None:
                 file=sys.stderr,
                 flush=True,
             )
-        wait(self)
+        return wait(self, *args, **kwargs)
 
     baton.try_acquire = acquire_or_take_over
     baton.release = release_both

@@ -64,18 +64,24 @@ class DefaultStore:
                 initialize(store, *args, **kwargs)
                 return
             # ``init_process_group`` sets ``multi_tenant``, which allows several stores to share one server.
-            if (given.get("multi_tenant") and self._ask_agent_to_host(given)) or not try_serve(store, given):
-                initialize(store, **{**given, "is_master": False})
+            is_hosted = given.get("multi_tenant") and self._ask_agent_to_host(given)
+            if is_hosted or not try_serve(store, args, kwargs):
+                if "is_master" in kwargs:
+                    kwargs["is_master"] = False
+                else:
+                    index = STORE_PARAMETERS.index("is_master")
+                    args = (*args[:index], False, *args[index + 1 :])
+                initialize(store, *args, **kwargs)
             self._has_opened_store = True
 
-        def try_serve(store: Any, given: dict[str, Any]) -> bool:
+        def try_serve(store: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
             """Start the store's server in this process, as a fallback if the agent does not host it.
 
             Return False if the port is in use and this process has opened a store on it before. As under
             torchrun, the new store then becomes a client of the existing server.
             """
             try:
-                initialize(store, **given)
+                initialize(store, *args, **kwargs)
             except RuntimeError as error:
                 if self._has_opened_store and "address already in use" in str(error).lower():
                     return False
@@ -83,11 +89,12 @@ class DefaultStore:
             return True
 
         def rendezvous_with_key_prefix(*args: Any, **kwargs: Any) -> Iterator[Any]:
-            for store, rank, world_size in rendezvous(*args, **kwargs):
+            for store, rank, world_size, *others in rendezvous(*args, **kwargs):
                 count = (
                     self._next_init_number(world_size) if getattr(store, "port", None) == self._port else 0
                 )
-                yield c10d.PrefixStore(f"procguard/{count}", store) if count else store, rank, world_size
+                prefixed = c10d.PrefixStore(f"procguard/{count}", store) if count else store
+                yield prefixed, rank, world_size, *others
 
         store_class.__init__ = initialize_as_client
         c10d.rendezvous = rendezvous_with_key_prefix

@@ -15,15 +15,17 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, SequentialSampler
 
-from procguard.adapters.torch.one_world import lightning_versions, transformers_loop
-from procguard.adapters.torch.one_world.versions import minor_release
+from procguard.adapters.tested_versions import TESTED, minor_release
 from procguard.selftest.workload import Workload
 
 STEPS = 1_000_000
 REQUIREMENTS = {
-    "transformers": {"transformers": transformers_loop.VERSIONS.oldest, "accelerate": "1.3"},
-    "lightning": {"lightning": lightning_versions.VERSIONS.oldest},
-    "pytorch_lightning": {"pytorch_lightning": lightning_versions.VERSIONS.oldest},
+    "transformers": {
+        "transformers": TESTED["transformers"].oldest,
+        "accelerate": TESTED["accelerate"].oldest,
+    },
+    "lightning": {"lightning": TESTED["lightning"].oldest},
+    "pytorch_lightning": {"pytorch_lightning": TESTED["pytorch_lightning"].oldest},
 }
 """The packages that each framework needs, with their oldest supported releases."""
 

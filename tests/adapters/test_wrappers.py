@@ -24,23 +24,6 @@ NOT_REPLACEMENTS = {
     "after_import.exec_module": "Python defines its arguments",
     "worker_signals.worker_init_fn": "a documented callback",
 }
-NOT_YET_FORWARDING = {
-    "ManagedFuture.wait",
-    "Optimizer.add_param_group",
-    "Optimizer.load_state_dict",
-    "Optimizer.state_dict",
-    "Optimizer.step",
-    "Optimizer.zero_grad",
-    "PreparedOptimizer.step",
-    "accelerate_program.is_port_in_use",
-    "accelerate_program.run",
-    "accelerate_program.simple_launcher",
-    "build_lock.release",
-    "build_lock.try_acquire",
-    "build_lock.wait",
-    "fence.__init__",
-    "parameter_groups.add_param_group",
-}
 OWN_IMPLEMENTATIONS = {
     "Accelerator.accumulate": "calls no original, and must not silently ignore a script's new option",
     "Accelerator.on_main_process": "calls no original, and must not silently ignore a script's new option",
@@ -68,9 +51,7 @@ def test_each_replaced_function_passes_everything_on():
         for function, name in replacements(tree).items()
         if (problem := problem_of(function, name))
     }
-    assert {
-        name: problems[name] for name in problems.keys() - NOT_REPLACEMENTS.keys() - NOT_YET_FORWARDING
-    } == {}
+    assert {name: problems[name] for name in problems.keys() - NOT_REPLACEMENTS.keys()} == {}
 
 
 @pytest.mark.integration
@@ -84,9 +65,7 @@ def test_each_override_passes_everything_on():
             module = import_module(dotted.removesuffix(".__init__"))
             for owner, method in overrides(tree, module, LIBRARIES):
                 name = f"{owner}.{method.name}"
-                is_exempt = (
-                    owner in OWN_IMPLEMENTATIONS or name in OWN_IMPLEMENTATIONS or name in NOT_YET_FORWARDING
-                )
+                is_exempt = owner in OWN_IMPLEMENTATIONS or name in OWN_IMPLEMENTATIONS
                 if not is_exempt and (problem := problem_of(method, method.name)):
                     problems[name] = problem
     assert not problems, str(problems)

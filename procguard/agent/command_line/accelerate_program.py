@@ -54,14 +54,14 @@ def _worker_variables(launch: Any, path: str) -> dict[str, str]:
     """
     found: dict[str, str] = {}
 
-    def record_simple_launch(arguments: Any) -> None:
+    def record_simple_launch(arguments: Any, *_: Any, **__: Any) -> None:
         arguments.mpirun_hostfile = None
         _, environment = launch.prepare_simple_launcher_cmd_env(arguments)
         found.update(environment)
 
     launch.simple_launcher = record_simple_launch
-    vars(import_module("torch.distributed.run"))["run"] = lambda _: found.update(os.environ)
-    vars(import_module("accelerate.utils.launch"))["is_port_in_use"] = lambda *_: False
+    vars(import_module("torch.distributed.run"))["run"] = lambda *_, **__: found.update(os.environ)
+    vars(import_module("accelerate.utils.launch"))["is_port_in_use"] = lambda *_, **__: False
     # With several machines, Accelerate would contact them. The workers' settings do not depend on that.
     sys.argv[1:] = ["--config_file", path, "--num_machines", "1", "--num_processes", "1", "script"]
     launch.launch_command(launch.launch_command_parser().parse_args())

@@ -51,9 +51,9 @@ class Fence:
         writer = module._open_zipfile_writer_file
         original = writer.__init__
 
-        def initialize(instance: Any, name: str) -> None:
+        def initialize(instance: Any, name: str, *args: Any, **kwargs: Any) -> None:
             self._check(name)
-            original(instance, name)
+            original(instance, name, *args, **kwargs)
 
         writer.__init__ = initialize
 

@@ -20,12 +20,12 @@ class ManagedFuture(torch.futures.Future[Any]):
         self._inner: Future[Any] | None = inner  # cleared on completion to break the reference cycle
         inner.add_done_callback(self._settle)
 
-    def wait(self) -> Any:
+    def wait(self, *args: Any, **kwargs: Any) -> Any:
         inner = self._inner
         if inner is not None:
             with suppress(Exception):  # if ``inner`` failed, ``super().wait()`` raises its error
                 inner.result()
-        return super().wait()
+        return super().wait(*args, **kwargs)
 
     def _settle(self, inner: Future[Any]) -> None:
         error = inner.exception()

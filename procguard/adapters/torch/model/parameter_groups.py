@@ -37,7 +37,7 @@ def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> 
     for group in groups:
         add({"params": list(group)})
 
-    def add_param_group(param_group: dict[str, Any]) -> None:
+    def add_param_group(param_group: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         given = param_group["params"]
         if not isinstance(given, set):  # leave a set as it is, so that PyTorch still rejects it
             given = [given] if isinstance(given, torch.Tensor) else list(given)
@@ -45,7 +45,7 @@ def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> 
         identities = {id(entry[1] if isinstance(entry, tuple) else entry) for entry in given}
         if identities in restored:
             restored.remove(identities)
-        else:
-            add(param_group)
+            return None
+        return add(param_group, *args, **kwargs)
 
     optimizer.add_param_group = add_param_group

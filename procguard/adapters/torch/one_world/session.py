@@ -44,6 +44,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from procguard.adapters.tested_versions import warn_of_untested_versions
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.at_exit import finish_at_exit
 from procguard.adapters.torch.checkpointing.ctrl_c import CtrlC, warn_of_unfinished_step
@@ -123,6 +124,7 @@ class Session:
         stop_signals: Sequence[str | int] = STOP_SIGNALS,
         timeout: timedelta = TIMEOUT,
     ) -> None:
+        warn_of_untested_versions()
         environment = TrainerSettings.read()
         timeout = require_positive_timedelta("timeout", environment.timeout or timeout)
         self._state = state

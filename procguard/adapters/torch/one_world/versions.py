@@ -10,8 +10,6 @@ from typing import Any
 from procguard.adapters.tested_versions import TESTED, minor_release
 from procguard.errors import UsageError
 
-__all__ = ["Versions", "minor_release"]
-
 
 @dataclass(frozen=True)
 class Versions:

@@ -9,6 +9,8 @@ their presence shows that a scaler is in use.
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -28,9 +30,9 @@ class SchedulerLike(Protocol):
 
     def step(self) -> None: ...
 
-    def state_dict(self) -> dict[str, Any]: ...
+    def state_dict(self, *_: Any, **__: Any) -> dict[str, Any]: ...
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None: ...
+    def load_state_dict(self, state_dict: dict[str, Any], *_: Any, **__: Any) -> None: ...
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -71,22 +73,25 @@ class Optimizer(torch.optim.Optimizer):
             _check_schedule(scheduler)
             register_scheduler(manager, scheduler)
 
-    def zero_grad(self, set_to_none: bool = True) -> None:
+    def zero_grad(self, set_to_none: bool = True, *args: Any, **kwargs: Any) -> Any:
         """Clear the gradients and start a step, unless ``ElasticLoader`` has just started one."""
         # The ``zero_grad`` that follows ``_is_state_initialization`` is not the loop's, and starts no step.
         was_initializing = self._is_initializing
         self._is_initializing = False
         if not was_initializing:
             self._begin_step()
-        self.optim.zero_grad(set_to_none)
+        return self.optim.zero_grad(set_to_none, *args, **kwargs)
 
-    def step(self, closure: Any = None) -> bool:
+    def step(self, closure: Any = None, *args: Any, **kwargs: Any) -> bool:
         """Update the weights if the step commits, and return whether it did.
 
         Raises the errors of ``Manager.should_commit``, and ``UsageError`` if the gradients were not averaged.
         """
         if closure is not None:
             raise UsageError("optimizer closures are not supported; call step() without one")
+        if args:  # otherwise omit the closure, which some optimizers do not take
+            args = closure, *args
+        update = partial(self.optim.step, *args, **kwargs)
         if "found_inf" in self.__dict__:
             if getattr(self.manager, "use_async_quorum", False):
                 raise UsageError(
@@ -96,7 +101,7 @@ class Optimizer(torch.optim.Optimizer):
             loop_of(self.manager).has_scaler = True
         if self._is_state_initialization():
             self._is_initializing = True
-            self.optim.step()
+            update()
             return False
         # A job with one process averages nothing, so ``ddp`` may hook only its first and last parameters.
         # Check a backward pass that has reached neither.
@@ -108,7 +113,7 @@ class Optimizer(torch.optim.Optimizer):
             self.manager.report_error(UsageError(problem))
             raise UsageError(problem)
         loop_of(self.manager).models.on_step_ended()
-        return self._commit()
+        return self._commit(update)
 
     def _no_step_message(self) -> str:
         return (
@@ -116,14 +121,14 @@ class Optimizer(torch.optim.Optimizer):
             "only one, and step the other one yourself when optimizer.step() returns True"
         )
 
-    def _commit(self) -> bool:
+    def _commit(self, update: Callable[[], Any]) -> bool:
         loop = loop_of(self.manager)
         # In a loop that alternates between optimizers, all replicas must be about to step the same one.
         loop.turns.check(self.manager, self, loop.device)
         commits = self.manager.should_commit()
         if commits:
             loop.models.on_commit()
-            self._apply()
+            self._apply(update)
             if self.scheduler is not None:
                 self.scheduler.step()
         # If they were not, a replica that has just healed skips one turn to match its peers.
@@ -164,23 +169,23 @@ class Optimizer(torch.optim.Optimizer):
             "call reduce_gradients() on the wrapped model instead of backward()"
         )
 
-    def _apply(self) -> None:
+    def _apply(self, update: Callable[[], Any]) -> None:
         """Update the weights, and do the unscaling or skipping that ``GradScaler`` has left to ``step``."""
         found_inf = self.__dict__.get("found_inf")
         grad_scale = self.__dict__.get("grad_scale")
         if found_inf is None:  # no GradScaler, or a disabled one
-            self.optim.step()
+            update()
         # A fused optimizer handles grad_scale and found_inf itself.
         elif internals.unscales_gradients_itself(self.optim):
             vars(self.optim).update(found_inf=found_inf, grad_scale=grad_scale)
             try:
-                self.optim.step()
+                update()
             finally:
                 del self.optim.found_inf, self.optim.grad_scale
         elif not found_inf.item():
             if grad_scale is not None:  # None if the training loop has called GradScaler.unscale_
                 self._divide_gradients(grad_scale)
-            self.optim.step()
+            update()
 
     def _divide_gradients(self, by: torch.Tensor) -> None:
         by_device: dict[torch.device, list[torch.Tensor]] = {}
@@ -192,15 +197,15 @@ class Optimizer(torch.optim.Optimizer):
             for device, gradients in by_device.items():
                 internals.divide_all(gradients, by.to(device).reshape(()))
 
-    def add_param_group(self, param_group: dict[str, Any]) -> None:
-        self.optim.add_param_group(param_group)
+    def add_param_group(self, param_group: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        return self.optim.add_param_group(param_group, *args, **kwargs)
 
-    def state_dict(self) -> dict[str, Any]:
-        state: dict[str, Any] = self.optim.state_dict()
+    def state_dict(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        state: dict[str, Any] = self.optim.state_dict(*args, **kwargs)
         return state
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self.optim.load_state_dict(state_dict)
+    def load_state_dict(self, state_dict: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        return self.optim.load_state_dict(state_dict, *args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
         if name == "optim":  # avoid infinite recursion before __init__ has run

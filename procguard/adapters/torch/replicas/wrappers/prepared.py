@@ -11,7 +11,8 @@ For speed, the base class *mutes* most gradients, which then do not call ``_on_g
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any
 
 import torch
@@ -175,7 +176,7 @@ class PreparedOptimizer(Optimizer):
         """Used to detect a training loop that calls ``scheduler.step()`` although this wrapper does so."""
         shared.optimizers.append(self)
 
-    def step(self, closure: Any = None) -> bool:
+    def step(self, closure: Any = None, *args: Any, **kwargs: Any) -> bool:
         """Update the weights if the step commits, and return whether it committed.
 
         With several optimizers, the last one to step commits. The earlier ones return whether they have made
@@ -189,7 +190,7 @@ class PreparedOptimizer(Optimizer):
                 # If the step has failed, run its skipped collectives, for which the replica's other ranks
                 # wait.
                 model.end_failed_step()
-        return super().step(closure)
+        return super().step(closure, *args, **kwargs)
 
     def step_all(self) -> bool:
         """Step all optimizers of the ``prepare`` call in order, and return whether the step committed.
@@ -202,8 +203,8 @@ class PreparedOptimizer(Optimizer):
         models = self._prepared_step.models
         return models if len(models) == 1 else [model for model in models if model in self._ddp_wrappers()]
 
-    def _commit(self) -> bool:
-        return self._prepared_step.step(self, self._apply)
+    def _commit(self, update: Callable[[], Any]) -> bool:
+        return self._prepared_step.step(self, partial(self._apply, update))
 
     def advance_scheduler(self, steps: int, epochs: int) -> None:
         if self.scheduler is not None and self.scheduler_interval != "manual":
