@@ -12,6 +12,7 @@ environment variable that a preloaded module had read (see ``trial``).
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import io
@@ -27,6 +28,7 @@ from typing import Any
 from . import VARIABLE, channel, take_settings, trial
 from .import_log import SEEDED_KEY, SYS_PATH_KEY
 from .preload import Preloader, set_environment, version_of
+from .teardown import collect_preloaded_modules
 
 PR_SET_PDEATHSIG = 1
 PR_SET_NAME = 15
@@ -80,6 +82,7 @@ class Standby:
             problem = self._find_problem(request["environment"])
             if not problem and self._fork():
                 self._become_worker(request, fds)
+                atexit.register(collect_preloaded_modules)
                 return
             for fd in fds:
                 os.close(fd)

@@ -5,8 +5,10 @@ Python frees every module at exit. With PyTorch and Transformers loaded, that ta
 
 from __future__ import annotations
 
+import atexit
 import gc
 import io
+import os
 import sys
 from contextlib import suppress
 
@@ -16,6 +18,8 @@ CLEANED_BY_EXIT = (
     *("torch", "datasets", "tqdm", "filelock", "zmq", "procguard"),
 )
 """Apart from flushing files, the finalizers of these packages do nothing that a crashed worker needs."""
+LEAK_CHECKER = "triton._C.libtriton"
+"""At exit, this extension prints dozens of lines about its objects that the garbage collector has skipped."""
 
 
 def skip_collection_after_exception() -> None:
@@ -37,3 +41,19 @@ def skip_collection_after_exception() -> None:
             with suppress(OSError, ValueError):
                 instance.flush()
     gc.freeze()
+    if LEAK_CHECKER in sys.modules:
+        atexit.unregister(collect_preloaded_modules)
+        _mute_native_stderr()
+
+
+def collect_preloaded_modules() -> None:
+    """Undo the standby's ``gc.freeze()`` at a warm worker's exit, if it would be reported as a leak."""
+    if LEAK_CHECKER in sys.modules:
+        gc.unfreeze()
+
+
+def _mute_native_stderr() -> None:
+    """Keep a report of leaks from burying the traceback. ``sys.stderr`` stays connected."""
+    with suppress(OSError):
+        sys.stderr = os.fdopen(os.dup(2), "w", buffering=1, errors="backslashreplace", closefd=False)
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)

@@ -256,4 +256,8 @@ def _init_process_group(device: torch.device, rank: int, ranks: int) -> None:
     timeout = 3 * DEFAULT_TIMEOUT  # the Manager must detect a hung peer before PyTorch's timeout expires
     select_gloo_interface()
     backend = "nccl" if device.type == "cuda" else "gloo"
-    dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
+    # From PyTorch 2.15 on, NCCL would otherwise take the GPU that LOCAL_RANK names, and not the model's.
+    bound = device if backend == "nccl" and torch.__version__ >= "2.15" else None
+    dist.init_process_group(
+        backend, store=store, rank=rank, world_size=ranks, timeout=timeout, device_id=bound
+    )
