@@ -96,7 +96,7 @@ class Rehearsal:
         run = self._run("with-faults", reference, faults, victim)
         judge = partial(Verdict, run=run, faults=faults, auto_prepare=self._line.options["auto_prepare"])
         verdict = judge([reference])
-        if verdict.outcome is Outcome.DIFFERS:
+        if verdict.has_differences:
             _show("", "Repeating the reference, to see what differs even without a fault.")
             verdict = judge([reference, self._run_reference("reference-2", reference)])
         if run.exit_code:

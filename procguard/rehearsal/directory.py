@@ -12,14 +12,14 @@ from typing import BinaryIO
 
 import msgspec
 
-from procguard.rehearsal.records import Attempt, Instructions, Update
+from procguard.rehearsal.records import Attempt, Instructions, Reading, Update, Write
 from procguard.system.decoding import resolved
 
 
 class RunDirectory:
     """The directory of one run of the script.
 
-    A trace is one process's JSON lines: an ``Attempt``, and then its updates.
+    A trace is one process's JSON lines: an ``Attempt``, and then its updates, readings and writes.
     """
 
     def __init__(self, path: Path) -> None:
@@ -65,6 +65,16 @@ class RunDirectory:
             while (line := trace.readline()).endswith(b"\n"):
                 self._offsets[path] = trace.tell()
                 if path in self._attempts:
-                    self._attempts[path].updates.append(msgspec.json.decode(line, type=resolved(Update)))
+                    _add_record(self._attempts[path], line)
                 else:
                     self._attempts[path] = msgspec.json.decode(line, type=resolved(Attempt))
+
+
+def _add_record(attempt: Attempt, line: bytes) -> None:
+    record = msgspec.json.decode(line, type=resolved(Update) | resolved(Reading) | resolved(Write))
+    if isinstance(record, Update):
+        attempt.updates.append(record)
+    elif isinstance(record, Reading):
+        attempt.readings.append(record)
+    else:
+        attempt.writes.append(record)

@@ -2,12 +2,14 @@
 
 A *reference* is a rehearsal's run without faults. A difference counts only where the references agree.
 
+Files with tensors are *models*, and only their tensors can fail a rehearsal. All else is bookkeeping.
+
 With one reference, ``first`` and ``second`` are the same run.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from procguard.rehearsal.records import CHECKSUM, Output, Run
@@ -18,43 +20,83 @@ SHOWN_CHARS_MAX = 100
 
 @dataclass
 class FileComparison:
+    """The result for either the models or the other files."""
+
     problems: list[str] = field(default_factory=list)
+    """Differences in a model."""
+    remarks: list[str] = field(default_factory=list)
+    """Differences in bookkeeping."""
     equal: list[str] = field(default_factory=list)
     similar: list[str] = field(default_factory=list)
     """These differ only in times, in added lines, or where the references differ too."""
+    noisy: list[str] = field(default_factory=list)
+    """Models whose values vary in each run."""
     skipped: list[str] = field(default_factory=list)
-    """Logs, and other files whose names change in each run."""
-    unpaired_tensors: list[str] = field(default_factory=list)
-    """Tensor files whose names change in each run. They make the rehearsal inconclusive."""
+    """Logs, and files whose names change in each run."""
     extra: list[str] = field(default_factory=list)
 
 
-def compare_files(references: Sequence[Run], run: Run) -> FileComparison:
+def compare_files(
+    references: Sequence[Run], run: Run, *, is_noisy: bool = False
+) -> tuple[FileComparison, FileComparison]:
+    """Return the results for the models and for the other files. ``is_noisy`` means that the weights vary."""
     first = references[0].outputs
     second = references[-1].outputs
-    result = FileComparison(extra=sorted(run.outputs.keys() - first.keys()))
-    for name, expected in sorted(first.items()):
+    models = FileComparison()
+    others = FileComparison()
+    for name, expected in sorted((run.outputs | first).items()):
         actual = run.outputs.get(name)
-        if expected.has_tensors and name not in second:
-            result.unpaired_tensors.append(name)
+        result = models if expected.has_tensors else others
+        if name not in first:
+            result.extra.append(name)
         elif expected.is_log or name not in second or (actual and actual.is_log):
             result.skipped.append(name)
         elif actual is None:
-            result.problems.append(f"{name} is missing")
+            (models.problems if expected.has_tensors else others.remarks).append(f"{name} is missing")
         elif actual == expected:
             result.equal.append(name)
-        elif problem := _other_part(expected, second[name], actual) or _lost_line(
-            expected, second[name], actual
-        ):
-            result.problems.append(f"{name} {problem}")
+        elif expected.has_tensors and is_noisy:
+            _compare_noisy_model(name, references, run, models)
         else:
-            result.similar.append(name)
-    return result
+            _compare_contents(name, expected, second[name], actual, result)
+    return models, others
 
 
-def _other_part(first: Output, second: Output, actual: Output) -> str:
+def _compare_contents(
+    name: str, first: Output, second: Output, actual: Output, result: FileComparison
+) -> None:
+    tensors = [*_tensor_names(first), *_tensor_names(actual)]
+    if problem := _other_part(tensors, first, second, actual):
+        result.problems.append(f"{name} {problem}")
+    elif remark := _other_part(first.parts | actual.parts, first, second, actual):
+        if sorted(first.parts.values()) == sorted(actual.parts.values()):
+            remark = "has the same values in another order"
+        result.remarks.append(f"{name} {remark}")
+    elif remark := _lost_line(first, second, actual):
+        result.remarks.append(f"{name} {remark}")
+    elif tensors and all(first.parts.get(tensor) != second.parts.get(tensor) for tensor in tensors):
+        result.noisy.append(name)
+    else:
+        result.similar.append(name)
+
+
+def _compare_noisy_model(name: str, references: Sequence[Run], run: Run, result: FileComparison) -> None:
+    """Compare when a model was saved, which shows a replaced best model without its values."""
+    first = references[0].written_at.get(name)
+    actual = run.written_at.get(name)
+    if None not in (first, actual) and first == references[-1].written_at.get(name) != actual:
+        result.problems.append(f"{name} was last written after update {actual} instead of {first}")
+    else:
+        result.noisy.append(name)
+
+
+def _tensor_names(output: Output) -> list[str]:
+    return [name for name, value in output.parts.items() if output.has_tensors and value.startswith(CHECKSUM)]
+
+
+def _other_part(names: Iterable[str], first: Output, second: Output, actual: Output) -> str:
     """Describe the first named value in which only ``actual`` differs, or return an empty string."""
-    for name in first.parts | actual.parts:
+    for name in names:
         expected = first.parts.get(name, "nothing")
         found = actual.parts.get(name, "nothing")
         if expected == second.parts.get(name, "nothing") != found:

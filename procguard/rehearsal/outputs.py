@@ -10,14 +10,20 @@ from __future__ import annotations
 import json
 import os
 import re
+import zipfile
 import zlib
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from procguard.rehearsal.records import CHECKSUM, Output
+from procguard.rehearsal.records import CHECKSUM, Attempt, Output
 from procguard.rehearsal.tensor_files import file_checksum, leaves_of, tensors_in
 
 TEXT_BYTES_MAX = 32 << 20
+_MODEL_NAME = re.compile(
+    r"\.(bin|ckpt|distcp|gguf|h5|joblib|msgpack|npy|onnx|pickle|pkl|pt|pth|safetensors)$"
+)
+"""Such a file counts as a model even if only its bytes can be compared."""
 _LOG_NAME = re.compile(r"\.log$|tfevents|\.wandb$")
 _TIME_NAME = re.compile(
     r"(?<![a-z])((run|wall)?time(stamp)?|sec(ond)?s?|minutes|hours|elapsed|took|duration|eta|throughput)"
@@ -39,21 +45,48 @@ def read_outputs(out: Path) -> dict[str, Output]:
     return outputs
 
 
+def last_writes(attempts: Sequence[Attempt], out: Path) -> dict[str, int]:
+    """Return the update after which each file was last written. Names are relative inside ``out``."""
+    steps: dict[Path, int] = {}
+    for attempt in attempts:
+        for write in attempt.writes:
+            steps[Path(write.path)] = attempt.step_after(write.updates)
+    by_name = {}
+    for path, step in steps.items():
+        if not os.path.isfile(path):
+            continue
+        if path.is_relative_to(out):
+            by_name[str(path.relative_to(out))] = step
+        elif not path.is_relative_to(out.parent):
+            by_name[str(path)] = step
+    return by_name
+
+
+def read_models_elsewhere(names: Iterable[str], out: Path) -> dict[str, Output]:
+    """Return the models among the absolute paths. Call this before the next run replaces them."""
+    paths = [Path(name) for name in names if os.path.isabs(name)]
+    candidates = [path for path in paths if _MODEL_NAME.search(path.name) or zipfile.is_zipfile(path)]
+    outputs = {str(path): _read(path, out.parent) for path in candidates}
+    return {name: output for name, output in outputs.items() if output.has_tensors}
+
+
 def _read(path: Path, run_directory: Path) -> Output:
     if _LOG_NAME.search(path.name) or not os.access(path, os.R_OK):
         return Output(is_log=True)
     if (tensors := tensors_in(path)) is not None:
         # Lightning keys its best scores by the paths of their files.
         values = {name.replace(str(run_directory), ""): value for name, value in tensors.items()}
-        return _from_values(values, has_tensors=True)
+        return _from_values(values, has_tensors=any(value.startswith(CHECKSUM) for value in values.values()))
+    is_model = bool(_MODEL_NAME.search(path.name))
     if path.stat().st_size > TEXT_BYTES_MAX:
         with path.open("rb") as file:
-            return Output({"its bytes": f"{CHECKSUM}{file_checksum(file, path.stat().st_size)}"})
+            checksum = file_checksum(file, path.stat().st_size)
+        return Output({"its bytes": f"{CHECKSUM}{checksum}"}, has_tensors=is_model)
     content = path.read_bytes().replace(os.fsencode(run_directory), b"")
     try:
         return _read_text(content.decode())
     except UnicodeDecodeError:
-        return Output({"its bytes": f"{CHECKSUM}{zlib.crc32(content)}"})
+        return Output({"its bytes": f"{CHECKSUM}{zlib.crc32(content)}"}, has_tensors=is_model)
 
 
 def _read_text(text: str) -> Output:

@@ -10,6 +10,27 @@ CHECKSUM = "#"
 """Begins a text that stands for a value, such as a tensor or a generator."""
 
 
+class Kind(enum.Enum):
+    """What a recorded variable holds. The text that describes it begins with the member's value."""
+
+    WEIGHTS = "#weights "
+    BUFFERS = "#buffers "
+    OPTIMIZER = "#optimizer "
+    GENERATOR = "#generator "
+    GLOBAL_RNG = "#rng "
+    TENSOR = "#tensor "
+    PLAIN = ""
+    """A number, a flag, a string, or the length of a container."""
+
+    @classmethod
+    def of(cls, text: str) -> Kind:
+        return next(kind for kind in cls if text.startswith(kind.value))
+
+    @property
+    def is_model_state(self) -> bool:
+        return self in (Kind.WEIGHTS, Kind.BUFFERS, Kind.OPTIMIZER)
+
+
 class FaultKind(enum.Enum):
     KILL = "Kill"
     EPOCH_END = "Epoch end"
@@ -40,7 +61,7 @@ class Instructions(Struct, frozen=True):
     """The user's ``--checkpoint-dir``."""
 
 
-class Update(Struct):
+class Update(Struct, tag=True):
     """One call of ``optimizer.step()`` on one rank. The weights, the batch and the rates are checksums."""
 
     before: int
@@ -58,6 +79,26 @@ class Update(Struct):
     snapshot_bytes: int = 0
     pause_s: float = 0.0
     """The size and the duration of the snapshot before this update, if there was one."""
+    gradients: list[float] = []
+    """A few elements, from the same places in each run."""
+
+
+class Reading(Struct, tag=True):
+    """The script's variables between two updates: at a forward pass, a step's end, a load or an exit."""
+
+    updates: int
+    """How many updates the process had made."""
+    variables: dict[str, str]
+    """Those that have changed since the previous update. One that is gone is empty."""
+    is_forward: bool = False
+
+
+class Write(Struct, tag=True):
+    """The script has opened a file for writing, or has moved one to this path."""
+
+    updates: int
+    """How many updates the process had made."""
+    path: str
 
 
 class Attempt(Struct):
@@ -68,6 +109,14 @@ class Attempt(Struct):
     """How many faults were injected before it started."""
     is_warm: bool = False
     updates: list[Update] = []
+    readings: list[Reading] = []
+    writes: list[Write] = []
+
+    def step_after(self, updates: int) -> int:
+        """Return the job's progress when this process had made that many updates."""
+        if updates < len(self.updates):
+            return self.updates[updates].number - 1
+        return self.updates[-1].number
 
 
 class Output(Struct, frozen=True):
@@ -92,7 +141,13 @@ class Run(Struct):
     stopped_for: str = ""
     """Why the rehearsal has ended the job, if it did."""
     duration_s: float = 0.0
+    written_at: dict[str, int] = {}
+    """The update after which each output was last written, if a probe has seen that."""
+
+    def attempts_by_rank(self, faults: int) -> dict[int, Attempt]:
+        """Return each rank's last attempt after that many faults."""
+        return {attempt.rank: attempt for attempt in self.attempts if attempt.faults == faults}
 
     def by_rank(self, faults: int = 0) -> dict[int, list[Update]]:
         """Return the updates of each rank's last attempt after that many faults."""
-        return {attempt.rank: attempt.updates for attempt in self.attempts if attempt.faults == faults}
+        return {rank: attempt.updates for rank, attempt in self.attempts_by_rank(faults).items()}

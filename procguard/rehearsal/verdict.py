@@ -1,14 +1,15 @@
 """Decides whether a rehearsal matches, and words what it has found.
 
-A *rehearsal* runs a script with faults, and without them as a *reference*. The comparison covers the
-optimizer updates after each fault, then the job's end, and then its output files. It stops at the first
-difference.
+A *rehearsal* runs a script with faults, and without them as a *reference*. The comparison covers the state
+across each fault and the optimizer updates after it, then the job's end, and then its output files. It stops
+at the first difference.
 
 A run's ``faults`` is the number of faults that were injected. A second reference shows what varies even
 without a fault. ``{out}`` is the placeholder in the user's command for each run's own output directory.
 
-Without a difference, the outcome is still inconclusive if the job never resumed, if the references disagree
-in their weights or length, or if files with tensors have other names in each run.
+If the references disagree in their weights, the job is *noisy*. Its weights then cannot show whether a lost
+variable matters, so the outcome is inconclusive unless that variable behaves like bookkeeping. It is also
+inconclusive if the job never resumed, if its length varies, or if its models have other names in each run.
 """
 
 from __future__ import annotations
@@ -19,22 +20,28 @@ from statistics import median
 
 from procguard.rehearsal import comparison
 from procguard.rehearsal.comparison import BATCHES, INITIAL_WEIGHTS, LENGTH, RATES, WEIGHTS, Difference
-from procguard.rehearsal.file_comparison import compare_files
+from procguard.rehearsal.file_comparison import FileComparison, compare_files
 from procguard.rehearsal.numbering import first_resumed
-from procguard.rehearsal.records import Fault, FaultKind, Run
-from procguard.rehearsal.suspects import find_suspects
+from procguard.rehearsal.records import Fault, FaultKind, Kind, Run
+from procguard.rehearsal.suspects import Suspect, compare_state, ranked
 from procguard.system.text import format_bytes, format_duration, join_names
 
 NAMES_MAX = 8
 SEEDS = "Seed torch, NumPy and random at the top of the script, on every rank."
 KERNELS = (
-    "To compare the weights too, seed every generator, call torch.use_deterministic_algorithms(True), turn "
-    "off cudnn.benchmark, and set CUBLAS_WORKSPACE_CONFIG=:4096:8. The real job needs none of these."
+    "Deterministic kernels settle this: seed every generator, call torch.use_deterministic_algorithms(True), "
+    "turn off cudnn.benchmark, and set CUBLAS_WORKSPACE_CONFIG=:4096:8. The real job needs none of these."
 )
 OTHER_BATCH = (
     "If no variable explains the batch, look for state in the loader, its dataset or its workers, and for "
     "warnings about the data in with-faults/console.log."
 )
+_KINDS = {
+    Kind.BUFFERS: "buffers",
+    Kind.OPTIMIZER: "optimizer state",
+    Kind.GLOBAL_RNG: "RNG state",
+    Kind.PLAIN: "variables",
+}
 _PLACES = {
     FaultKind.KILL: "a kill inside",
     FaultKind.EPOCH_END: "a kill at the end of",
@@ -56,6 +63,7 @@ class Verdict:
 
     Attributes:
         lines: pairs of a heading and a text. An empty heading continues the line before it.
+        has_differences: whether anything differs that a second reference could show to be noise.
     """
 
     def __init__(
@@ -63,6 +71,7 @@ class Verdict:
     ) -> None:
         self.outcome = Outcome.MATCHES
         self.lines: list[tuple[str, str]] = []
+        self.has_differences = False
         self._references = references
         self._run = run
         self._faults = faults[: run.faults]
@@ -75,8 +84,13 @@ class Verdict:
         self._snapshots = [
             update for attempt in run.attempts for update in attempt.updates if update.snapshot_bytes
         ]
+        self._is_noisy = WEIGHTS not in self._aspects
+        self._states = [compare_state(references, run, count) for count in range(1, run.faults + 1)]
         if self._compare_updates() and self._compare_ends() and self._compare_outputs():
-            self._name_harmless_variables()
+            if self._is_noisy:
+                self._judge_despite_noise()
+            else:
+                self._name_harmless_variables()
             self._require_resume()
         self._describe_noise()
         self._describe_coverage()
@@ -84,6 +98,11 @@ class Verdict:
 
     def _add(self, heading: str, text: str) -> None:
         self.lines.append((heading, text))
+
+    def _doubt(self, heading: str, text: str) -> None:
+        if self.outcome is Outcome.MATCHES:
+            self.outcome = Outcome.INCONCLUSIVE
+        self._add(heading, text)
 
     def _compare_updates(self) -> bool:
         reference = self._references[0]
@@ -94,27 +113,64 @@ class Verdict:
             )
             return False
         for count, fault in enumerate(self._faults, 1):
-            heading = fault.kind.value
-            step = self._resumed_step(count)
-            difference = comparison.first_difference(reference, self._run, count, self._aspects)
-            origin = f"the resume from step {step}" if step else "a restart from the beginning"
-            if step is None:
-                self._add(heading, f"the job made no update after the fault at update {fault.update}.")
-            elif difference is None:
-                self._add(heading, f"no update differs after {origin}.")
-            elif difference.aspects:
-                self._report(heading, f"{self._describe(difference)}, after {origin}.", count)
-                if BATCHES in difference.aspects:
-                    self._add("", OTHER_BATCH)
-            else:
-                # A difference without aspects means that the resume began with weights that the job never
-                # had.
-                self._report_lost_weights(heading, difference.rank, count)
-            if difference is not None:
+            if not self._compare_resume(fault, count):
                 for later in self._faults[count:]:
                     self._add(later.kind.value, "not compared, because the job already differed.")
                 return False
         return True
+
+    def _compare_resume(self, fault: Fault, faults: int) -> bool:
+        """Add the lines for one fault. Returns whether the rest of the job can be compared."""
+        heading = fault.kind.value
+        step = self._resumed_step(faults)
+        state = self._states[faults - 1]
+        origin = f"the resume from step {step}" if step else "a restart from the beginning"
+        if (rank := self._rank_with_lost_weights(faults)) is not None:
+            self._report_lost_weights(heading, rank, faults)
+            return False
+        if difference := comparison.first_difference(self._references[0], self._run, faults, self._aspects):
+            self._report(heading, f"{self._describe(difference)}, after {origin}.", faults)
+            if BATCHES in difference.aspects:
+                self._add("", OTHER_BATCH)
+            return False
+        if any(map(self._is_training_state, state.suspects)):
+            self._report(heading, f"the training state differs after {origin}.", faults)
+            return False
+        if step is None:
+            self._add(heading, f"the job made no update after the fault at update {fault.update}.")
+        elif not self._is_noisy:
+            self._add(heading, f"no update differs after {origin}.")
+        elif not step:
+            self._add(heading, f"{origin}, with no state to compare.")
+        elif state.unread or Kind.OPTIMIZER not in state.restored:
+            names = join_names(sorted(state.unread) or ["the optimizer's state"], NAMES_MAX)
+            self._doubt(heading, f"{names} could not be compared across {origin}. {KERNELS}")
+        elif self._repeats_other_batches(faults):
+            self._doubt(heading, f"the repeated updates have other batches after {origin}. {SEEDS}")
+        else:
+            self._add(heading, f"the models and optimizers are intact after {origin}.")
+        return True
+
+    def _is_training_state(self, suspect: Suspect) -> bool:
+        if suspect.kind is Kind.GLOBAL_RNG:  # without noise, the weights show whether it matters
+            return self._is_noisy and not suspect.is_bookkeeping
+        return suspect.kind.is_model_state
+
+    def _repeats_other_batches(self, faults: int) -> bool:
+        # Behind a prefetcher, the first update's last batch may be one that the resume has skipped.
+        firsts = {first_resumed(updates).number for updates in self._run.by_rank(faults).values()}
+        repeated = comparison.repeated_updates(self._run, faults)
+        return any(old.batch != new.batch for old, new in repeated if new.number not in firsts)
+
+    def _rank_with_lost_weights(self, faults: int) -> int | None:
+        # A script that clips its weights after an update can stop with weights that no update has recorded.
+        state = self._states[faults - 1]
+        kinds = {suspect.kind for suspect in state.suspects}
+        are_restored = Kind.WEIGHTS in state.restored - kinds and not state.unread
+        if self._is_noisy and are_restored and self._faults[faults - 1].kind is FaultKind.PREEMPTION:
+            return None
+        by_rank = self._run.by_rank(faults)
+        return min((rank for rank, updates in by_rank.items() if updates[0].is_lost), default=None)
 
     def _resumed_step(self, faults: int) -> int | None:
         """Return the step resumed after that many faults: 0 for a fresh start, None if no update followed."""
@@ -141,7 +197,7 @@ class Verdict:
             self._add("", "Load all weights at the resume, and do not initialize any afterward.")
         else:
             # Inconclusive: the script may have started over, or have changed its weights between updates.
-            self._add(heading, text)
+            self._doubt(heading, text)
 
     def _compare_ends(self) -> bool:
         run = self._run
@@ -158,34 +214,101 @@ class Verdict:
         return not problem
 
     def _compare_outputs(self) -> bool:
-        if WEIGHTS not in self._aspects:  # two references may agree by chance, as in their best epoch
-            return True
-        files = compare_files(self._references, self._run)
-        if files.problems:
-            self._report("Files", f"{join_names(files.problems, NAMES_MAX)}.", self._run.faults)
-        elif files.unpaired_tensors:
-            self.outcome = Outcome.INCONCLUSIVE
-            names = join_names(files.unpaired_tensors, NAMES_MAX)
-            self._add("Files", f"these have other names in each run: {names}. Give them fixed names.")
-        elif files.equal or files.similar:
-            self._add("Files", "none differs in its results.")
+        models, others = compare_files(self._references, self._run, is_noisy=self._is_noisy)
+        problems = join_names(models.problems, NAMES_MAX)
+        # Two noisy references may agree by chance, as in their best epoch, so a difference needs a cause.
+        if models.problems and self._is_noisy and not self._unexplained():
+            self._doubt("Model files", f"{problems}. Noise may be the cause. {KERNELS}")
+        elif models.problems:
+            self._report("Model files", f"{problems}.", self._run.faults)
+        elif models.skipped:
+            self._doubt("Model files", "some are not written in each run. Give them fixed names in {out}.")
+        elif models.noisy:
+            self._add("Model files", "none is missing.")
+        elif models.equal or models.similar or models.remarks:
+            self._add("Model files", "none differs in its tensors.")
         else:
-            self._add("Files", "none compared. Have the script write its results to {out}.")
+            self._add("Model files", "none compared. Have the script save its models in {out}.")
+        self._list_files(models)
+        if others != FileComparison():
+            self._add("Other files", "these do not decide the result.")
+            self._list_files(others)
+        return self.outcome is not Outcome.DIFFERS
+
+    def _list_files(self, files: FileComparison) -> None:
+        if files.remarks:
+            self.has_differences = True
         for title, listed in (
+            ("Remarks", files.remarks),
             ("Equal", files.equal),
             ("Equal except for times, added lines, or what varies in each run", files.similar),
+            ("Values not compared, because they vary in each run", files.noisy),
             ("Not compared", files.skipped),
             ("Written only in the run with faults", files.extra),
         ):
             if listed:
                 self._add("", f"{title}: {join_names(listed, NAMES_MAX)}.")
-        return not files.problems
+
+    def _suspects(self, faults: int) -> list[Suspect]:
+        """Return the variables that the first resumes have not restored, those of the latest one first."""
+        found = [suspect for state in reversed(self._states[:faults]) for suspect in state.suspects]
+        if self._is_noisy:
+            return found
+        # Weights that reproduce cannot depend on a variable that does not, such as a sum of times.
+        return [suspect for suspect in found if suspect.kind.is_model_state or not suspect.is_noisy]
+
+    def _lost(self) -> list[Suspect]:
+        return ranked(suspect for suspect in self._suspects(self._run.faults) if not suspect.is_setting)
+
+    def _unexplained(self) -> list[Suspect]:
+        """Return the lost variables that are not bookkeeping. One resume is enough to show that they are."""
+        bookkeeping = {
+            suspect.label for suspect in self._suspects(self._run.faults) if suspect.is_bookkeeping
+        }
+        return [suspect for suspect in self._lost() if suspect.label not in bookkeeping]
+
+    def _judge_despite_noise(self) -> None:
+        """Judge the lost variables of a job whose weights cannot show their effect."""
+        repeated = [
+            deviation
+            for count in range(1, self._run.faults + 1)
+            for deviation in comparison.repeated_gradients(self._references, self._run, count)
+        ]
+        deviations = [*repeated, *comparison.gradients_against_reference(self._references, self._run)]
+        jump = min((found for found in deviations if found.distance > found.tolerance), default=None)
+        lost = self._lost()
+        # Bookkeeping is excused only if the gradients and the learning rates could have shown an effect.
+        unexplained = self._unexplained() if repeated and RATES in self._aspects else lost
+        if jump is not None:
+            text = f"update {jump.update} differs by {jump.distance:.0%}, which is far more than the noise."
+            if unexplained:
+                self._report("Gradients", text, self._run.faults)
+            else:
+                self._doubt("Gradients", f"{text} {KERNELS}")
+                self._name(lost)
+            return
+        if repeated:
+            distance = max(deviation.distance for deviation in repeated)
+            self._add(
+                "Gradients", f"a repeated update differs by at most {100 * distance:.2g}%, in a sample."
+            )
+        if unexplained:
+            self._doubt("Unsaved", "a resume loses these, and the noise hides whether that matters:")
+            self._name(unexplained)
+            self._add("", KERNELS)
+        elif lost:
+            self._add(
+                "Unsaved", "these behave like bookkeeping. Noise could hide a small effect on training:"
+            )
+            self._name(lost)
 
     def _report(self, heading: str, text: str, faults: int) -> None:
         self.outcome = Outcome.DIFFERS
+        self.has_differences = True
         self._add(heading, text)
-        # *Suspects* are the script's variables that differ from the reference at a resume.
-        suspects = find_suspects(self._references, self._run, faults)
+        self._name(ranked(self._suspects(faults)))
+
+    def _name(self, suspects: Sequence[Suspect]) -> None:
         for suspect in suspects[:NAMES_MAX]:
             self._add("", str(suspect))
         if others := [suspect.label for suspect in suspects[NAMES_MAX:]]:
@@ -204,37 +327,48 @@ class Verdict:
         )
 
     def _name_harmless_variables(self) -> None:
-        suspects = find_suspects(self._references, self._run, self._run.faults)
+        suspects = self._lost()
         # A *periodic* variable, such as a batch index, also starts over in the reference.
         restarted = [suspect for suspect in suspects if suspect.has_started_over and not suspect.is_periodic]
         if restarted:
-            self._add("Unsaved", "these had no visible effect, but may have one in the real job:")
+            self._add("Unsaved", "these changed no update, but may matter elsewhere or in the real job:")
         for suspect in restarted[:NAMES_MAX]:
             self._add("", str(suspect))
 
     def _require_resume(self) -> None:
         if not any(self._resumed_step(count) for count in range(1, self._run.faults + 1)):
-            self.outcome = Outcome.INCONCLUSIVE
-            self._add(
+            self._doubt(
                 "No resume",
                 "the job started over each time. Add --auto-prepare or a Checkpointer, or have the script "
                 "save its own checkpoints often enough for this short job.",
             )
 
     def _describe_noise(self) -> None:
-        if WEIGHTS in self._aspects and LENGTH in self._aspects:
-            return
-        if self.outcome is Outcome.MATCHES:
-            self.outcome = Outcome.INCONCLUSIVE
-        compared = [aspect for aspect in self._aspects if aspect != INITIAL_WEIGHTS]
-        self._add("Repeat", "the script does not reproduce itself, even without a fault.")
-        self._add("", f"Only these were compared: {', '.join([*compared, 'exit code'])}.")
         if LENGTH not in self._aspects:
-            self._add("", "Its length varies. If it resumes from its own files, keep those in {out}.")
-        elif INITIAL_WEIGHTS not in self._aspects:
-            self._add("", f"Its initial weights vary. {SEEDS}")
-        if WEIGHTS not in self._aspects:
-            self._add("", KERNELS)
+            self._doubt(
+                "Length",
+                "it varies in each run. If the script resumes from its own files, keep those in {out}.",
+            )
+        if not self._is_noisy:
+            return
+        self._add("Noise", "the weights vary even without a fault, so the run was compared with itself.")
+        if self.outcome is Outcome.MATCHES:
+            self._describe_evidence()
+        if INITIAL_WEIGHTS not in self._aspects:
+            self._add("", f"The initial weights vary too. {SEEDS}")
+
+    def _describe_evidence(self) -> None:
+        restored = {kind for state in self._states for kind in state.restored}
+        kinds = [name for kind, name in _KINDS.items() if kind in restored]
+        self._add("", f"Compared across the faults: {', '.join([WEIGHTS, *kinds])}.")
+        self._add("", f"Compared with the reference: {', '.join([*self._aspects, 'exit code'])}.")
+        varying = {label for state in self._states for label in state.varying}
+        varying -= {suspect.label for suspect in self._lost()}
+        if varying:
+            self._add(
+                "",
+                f"Not compared, because they vary in each process: {join_names(sorted(varying), NAMES_MAX)}.",
+            )
 
     def _describe_coverage(self) -> None:
         places = [

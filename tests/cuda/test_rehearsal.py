@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.job import Job
 from tests.harness.process import REPOSITORY
-from tests.rehearsal.scripts import epoch_loop, rehearse
+from tests.rehearsal.scripts import NOISE, epoch_loop, rehearse
 
 pytestmark = pytest.mark.release
 ON_GPU = """
@@ -14,17 +14,21 @@ from tests.cuda.emulator import kernels
 kernels.install()
 torch.cuda.set_device(rank)
 dist.init_process_group("nccl")
-model = nn.parallel.DistributedDataParallel(nn.Sequential(model[0], nn.Tanh(), model[2]).cuda())
+model = nn.parallel.DistributedDataParallel(nn.Sequential(model[0], nn.BatchNorm1d(8), nn.Tanh(), model[2]).cuda())
 """
 
 
+@pytest.mark.parametrize("noise", ["", NOISE], ids=["exact", "noisy"])
 @pytest.mark.parametrize(("counter", "expected"), [("checkpointer.step", 0), ("next(ticks)", 1)])
-def test_the_weights_on_a_gpu_are_compared(tmp_path, counter, expected):
+def test_the_weights_on_a_gpu_are_compared(tmp_path, counter, expected, noise):
     script = epoch_loop(
         parallelize=ON_GPU,
         setup="ticks = itertools.count()",
-        before_loss=f"batch = batch.cuda() * (1 + ({counter} > 34))",
+        before_loss="batch = batch.cuda()",
+        after_loss=f"loss = loss * (1 + ({counter} > 34))",
     )
     with Job(tmp_path) as job:
-        code, output = rehearse(job, script, "--nproc-per-node=3", PYTHONPATH=REPOSITORY)
-    assert code == expected and output.count("no update differs") == 4 - expected, output
+        code, output = rehearse(job, noise + script, "--nproc-per-node=3", PYTHONPATH=REPOSITORY)
+    assert code == expected and ("`ticks`" in output) == bool(expected), output
+    assert output.count("no update differs") == (0 if noise else 4 - expected), output
+    assert output.count("are intact") == (4 if noise else 0), output

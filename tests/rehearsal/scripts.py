@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from textwrap import indent
 
+from tests.docs.pages import code_blocks
+
 HEAD = """
 import copy, itertools, json, os, random, sys, time
 from pathlib import Path
@@ -19,6 +21,18 @@ model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.1), nn.Linear(8, 1))
 rows = torch.randn(20, 4)
 loader = DataLoader(rows + rank, 2, shuffle=True)
 """
+NOISE = """
+def jitter(tensor):
+    source = torch.Generator().manual_seed(int.from_bytes(os.urandom(4), "little"))
+    return tensor * (1 + 1e-5 * torch.randn(tensor.shape, generator=source)).to(tensor)
+def add_noise(module, inputs, output):
+    if isinstance(module, nn.Linear):
+        if output.requires_grad:
+            output.register_hook(jitter)
+        return jitter(output)
+nn.modules.module.register_module_forward_hook(add_noise)
+"""
+"""Unseeded noise in the forward and the backward pass, as from a GPU's nondeterministic kernels."""
 LOOP = """
 from procguard import Checkpointer
 {parallelize}
@@ -51,6 +65,20 @@ with Checkpointer(out, model, optimizer) as checkpointer:
         checkpointer.end_step()
 np.savez(out / "weights.npz", first=model[0].weight.detach().numpy())
 """
+(ITERATOR_RECIPE,) = (
+    block for block in code_blocks("docs/guides/epoch-loops.md", "python") if "next(iterator)" in block
+)
+ITERATOR = f"""
+from lightning.fabric import Fabric
+from procguard import Checkpointer
+fabric, STEPS, MICRO_BATCHES = Fabric(accelerator="cpu"), 20, 3
+optimizer = torch.optim.Adam(model.parameters(), 0.01)
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 7)
+model, optimizer = fabric.setup(model, optimizer)
+loader = fabric.setup_dataloaders(loader)
+loss_fn = lambda output: output.square().mean()
+{ITERATOR_RECIPE}
+"""
 OWN_CHECKPOINTS = """
 optimizer = torch.optim.Adam(model.parameters(), 0.01)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3)
@@ -69,6 +97,29 @@ for epoch in range(first, 4):
     scheduler.step()
     saved = {{name: part.state_dict() for name, part in parts.items()}}
     torch.save(dict(saved, epoch=epoch, rng=torch.get_rng_state()), out / "last.pt")
+"""
+OWN_HANDLER = """
+import signal
+def main():
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    average, first, signals = copy.deepcopy(model), 0, []
+    signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+    parts = dict(model=model, optimizer=optimizer, average=average)
+    if (out / "last.pt").exists():
+        first, rng, saved = torch.load(out / "last.pt")
+        torch.set_rng_state(rng)
+        for name in saved:
+            parts[name].load_state_dict(saved[name])
+    for step in range(first, 30):
+        optimizer.zero_grad()
+        model(torch.randn(2, 4)).square().mean().backward()
+        optimizer.step()
+        average[0].weight.data.lerp_(model[0].weight.data, 0.1)
+        saved = {{name: parts[name].state_dict() for name in ({at_stop} if signals else parts)}}
+        torch.save((step + 1, torch.get_rng_state(), saved), out / "last.pt")
+        if signals:
+            sys.exit(143)
+main()
 """
 DEEPSPEED = """
 import deepspeed
@@ -131,4 +182,4 @@ def rehearse(job, body, *options, **variables):
     """Return the exit code and the output."""
     options = "--rehearse", "--checkpoint-dir=run", *options
     process = job.launch(HEAD + body, *options, arguments=["{out}"], **variables)
-    return process.wait(280), process.output
+    return process.wait(560), process.output

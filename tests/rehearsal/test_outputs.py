@@ -11,8 +11,8 @@ from procguard.errors import UsageError
 from procguard.rehearsal import launches
 from procguard.rehearsal.directory import RunDirectory
 from procguard.rehearsal.file_comparison import compare_files
-from procguard.rehearsal.outputs import read_outputs
-from procguard.rehearsal.records import Run
+from procguard.rehearsal.outputs import last_writes, read_models_elsewhere, read_outputs
+from procguard.rehearsal.records import Attempt, Run, Update, Write
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,8 @@ def test_times_and_repeated_lines_are_left_out(tmp_path, first, second, is_equal
     (tmp_path / "second").write_text(second)
     outputs = read_outputs(tmp_path)
     reference, run = (Run([], outputs={"file": outputs[name]}) for name in ("first", "second"))
-    assert bool(compare_files([reference], run).problems) != is_equal
+    _, others = compare_files([reference], run)
+    assert bool(others.remarks) != is_equal
 
 
 def test_tensors_are_compared_by_value_without_running_the_pickle(tmp_path):
@@ -65,7 +66,22 @@ def test_arrays_and_scores_beside_the_tensors_count_and_need_a_fixed_name(tmp_pa
     outputs = read_outputs(tmp_path)
     assert dict(outputs["1.pt"].parts.items() ^ outputs["2.pt"].parts.items()).keys() == {"best", "array"}
     references = [Run([], outputs={name: output}) for name, output in outputs.items()]
-    assert compare_files(references, Run([])).unpaired_tensors == ["1.pt"]
+    models, _ = compare_files(references, Run([]))
+    assert models.skipped == ["1.pt"]
+
+
+def test_models_are_found_wherever_the_script_has_written_them(tmp_path):
+    torch = pytest.importorskip("torch")
+    out = tmp_path / "run/out"
+    out.mkdir(parents=True)
+    for name in ("best", "run/out/last.pt", "run/internal.pt"):
+        torch.save(torch.ones(2), tmp_path / name)
+    (tmp_path / "notes.txt").write_text("text")
+    names = ["best", "run/out/last.pt", "run/internal.pt", "notes.txt", "deleted.pt"]
+    writes = [Write(updates=1, path=str(tmp_path / name)) for name in names]
+    written = last_writes([Attempt(0, 1, updates=[Update(0, 1, number=8)], writes=writes)], out)
+    assert written == {str(tmp_path / "best"): 8, "last.pt": 8, str(tmp_path / "notes.txt"): 8}
+    assert list(read_models_elsewhere(written, out)) == [str(tmp_path / "best")]
 
 
 @pytest.mark.parametrize(

@@ -40,6 +40,7 @@ USES_AVERAGE = {
     "end": "torch.save(average.state_dict(), out / 'average.pt')",
 }
 HALVES = "optimizer.param_groups[0]['lr'] /= 2"
+BATCH_NORM = "model.insert(1, nn.BatchNorm1d(8))\n"
 OMISSIONS = {
     "seen": epoch_loop(
         setup="seen = 0", after_loss="loss = loss * (1 + (seen > 34))", after_update="seen += 1"
@@ -77,7 +78,22 @@ OMISSIONS = {
     ),
     "scheduler": scripts.OWN_CHECKPOINTS.format(more=""),
     "calls": scripts.LIGHTNING.format(counter="calls"),
+    "optimizer": scripts.OWN_HANDLER.format(at_stop="['model', 'average']"),
+    "baseline": epoch_loop(
+        setup="baseline = 0.0",
+        after_loss="baseline = 0.9 * baseline + loss.item()\nloss = loss / baseline",
+    ),
+    "elsewhere.best": epoch_loop(
+        setup=SAVER.replace("out / ", "").replace("saver =", "elsewhere ="),
+        after_epoch=SCORE + "elsewhere.offer(score + loss.item() / 100)",
+    ),
+    "model.buffers()": BATCH_NORM
+    + scripts.OWN_CHECKPOINTS.format(more="scheduler=scheduler").replace(
+        "for epoch", "model[1].reset_running_stats()\nfor epoch"
+    ),
 }
+HIDDEN_BY_NOISE = ("total", "baseline")
+"""These are noisy sums like a running loss, so a rehearsal with noise is inconclusive."""
 GLOO = "dist.init_process_group('gloo')\n"
 CORRECT = {
     "saver": epoch_loop(
@@ -99,9 +115,19 @@ CORRECT = {
         "print(checkpointer.step, loss.item(), file=open(out / 'losses.txt', 'a'))",
         end="(out / 'result.json').write_text(json.dumps(dict(out=str(out), took=time.time() - started_at)))",
     ),
+    "running loss": epoch_loop(
+        parallelize=BATCH_NORM,
+        setup="running, count, smooth = 0.0, 0, 0.0",
+        after_loss="running += loss.item()\ncount += 1",
+        after_update="smooth = 0.9 * smooth + 0.1 * loss.item()",
+        after_epoch="print(running / count, smooth, file=open(out / 'means.txt', 'a'))\n"
+        "running, count = 0.0, 0",
+    ),
+    "own handler": BATCH_NORM + scripts.OWN_HANDLER.format(at_stop="parts"),
+    "iterator": scripts.ITERATOR,
     "steps": scripts.STEPS,
-    "own checkpoints": scripts.OWN_CHECKPOINTS.format(more="scheduler=scheduler"),
-    "ddp": epoch_loop(parallelize=GLOO + "model = nn.parallel.DistributedDataParallel(model)"),
+    "own checkpoints": BATCH_NORM + scripts.OWN_CHECKPOINTS.format(more="scheduler=scheduler"),
+    "ddp": epoch_loop(parallelize=GLOO + BATCH_NORM + "model = nn.parallel.DistributedDataParallel(model)"),
     "fsdp2": epoch_loop(
         parallelize=GLOO + "from torch.distributed.fsdp import fully_shard\nfully_shard(model)"
     ),
@@ -117,25 +143,36 @@ def options_for(script):
     return ["--nproc-per-node=3"] if GLOO in script or "deepspeed" in script else []
 
 
-@pytest.mark.subset("saver.best")
+with_and_without_noise = pytest.mark.parametrize("noise", ["", scripts.NOISE], ids=["exact", "noisy"])
+
+
+@pytest.mark.subset("saver.best-exact", "optimizer-noisy")
+@with_and_without_noise
 @pytest.mark.parametrize("name", OMISSIONS)
-def test_a_late_omission_is_found_and_named(job, name):
-    code, output = rehearse(job, OMISSIONS[name], *options_for(OMISSIONS[name]))
-    assert code == 1 and output.endswith("differs\n"), output
+def test_a_late_omission_is_found_and_named(job, name, noise):
+    code, output = rehearse(job, noise + OMISSIONS[name], *options_for(OMISSIONS[name]))
+    expected = (3, "inconclusive") if noise and name in HIDDEN_BY_NOISE else (1, "differs")
+    assert (code, output.split()[-1]) == expected, output
     assert re.findall(r"`(.*?)`", output)[0].startswith(name), output
     assert "started_at" not in output
 
 
-@pytest.mark.subset("own checkpoints")
+@pytest.mark.subset("own checkpoints-noisy")
+@with_and_without_noise
 @pytest.mark.parametrize("name", CORRECT)
-def test_a_correct_script_matches(job, name):
+def test_a_correct_script_matches(job, name, noise):
     variables = with_deepspeed() if name == "deepspeed" else {}
-    code, output = rehearse(job, CORRECT[name], *options_for(CORRECT[name]), **variables)
-    assert code == 0 and output.count("no update differs") == (2 if name == "steps" else 4), output
-    assert "Unsaved" not in output
+    code, output = rehearse(job, noise + CORRECT[name], *options_for(CORRECT[name]), **variables)
+    resumes = 2 if name in ("steps", "own handler") else 4
+    if noise and name == "own checkpoints":
+        resumes = 3  # the first kill precedes the first checkpoint
+    assert code == 0 and output.count("are intact" if noise else "no update differs") == resumes, output
+    assert ("Unsaved" in output) == (name == "running loss"), output
     assert not (job.directory / "run").exists()
     (log,) = job.directory.glob("rehearsal-*/with-faults/console.log")
-    assert not re.search("cannot see|set back|differs from", log.read_text())
+    console = log.read_text()
+    assert not re.search("cannot see|differs from", console)
+    assert ("set back" in console) == (name == "running loss")
 
 
 def test_the_real_jobs_directories_stay_as_they_are(job):
@@ -164,13 +201,13 @@ def test_the_script_cannot_change_the_real_jobs_directory(job, end):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("counter", "expected"), [("checkpointer.step", 3), ("next(ticks)", 1)])
-def test_a_script_with_noise_is_judged_by_what_reproduces(job, counter, expected):
+@pytest.mark.parametrize(("counter", "expected"), [("checkpointer.step", 0), ("next(ticks)", 1)])
+def test_a_script_with_strong_noise_needs_no_deterministic_settings(job, counter, expected):
     script = epoch_loop(
         setup="ticks = itertools.count()",
         after_loss="loss = loss * (1 + random.SystemRandom().random() / 100)",
         after_update=f"if {counter} == 30: {HALVES}",
     )
     code, output = rehearse(job, script)
-    assert code == expected and "batches, learning rates, number of updates" in output, output
-    assert "use_deterministic_algorithms" in output
+    assert code == expected and "compared with itself" in output, output
+    assert "use_deterministic_algorithms" not in output

@@ -63,7 +63,7 @@ def test_an_update_is_numbered_by_its_weights(numbers):
         (updates(8, 20), {"exit_code": 1}, Outcome.DIFFERS, "exited with 1"),
         (updates(1, 20), {}, Outcome.INCONCLUSIVE, "started over"),
         ([Update(77, 78, number=10, is_lost=True)], {}, Outcome.DIFFERS, "weights that it had at no update"),
-        (updates(8, 20, differs_from=9), {"noise": 100}, Outcome.INCONCLUSIVE, "does not reproduce"),
+        (updates(8, 20, differs_from=9), {"noise": 100}, Outcome.INCONCLUSIVE, "could not be compared"),
         (updates(8, 28), {"noise": 100}, Outcome.DIFFERS, "28 updates instead of 20"),
     ],
 )

@@ -5,11 +5,14 @@ A rehearsal records them for the weights and batches of each update, to compare 
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 SAMPLE_ELEMENTS = 256
+GRADIENTS_SAMPLED = 32
+ELEMENTS_PER_GRADIENT = 16
 ITEMS_MAX = 16
 DEPTH_MAX = 4
 
@@ -37,6 +40,16 @@ def sampled_checksum(tensors: Iterable[Any]) -> int:
         tensor.reshape(-1)[:: tensor.numel() // SAMPLE_ELEMENTS | 1].cpu() for tensor in _plain(tensors)
     ]
     return full_checksum(samples)
+
+
+def gradient_sample(parameters: Iterable[Any]) -> list[float]:
+    """Return evenly spaced elements of the dense gradients, or nothing if one of those is not finite."""
+    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+    dense = [gradient for gradient in gradients if gradient.is_floating_point() and not gradient.is_sparse]
+    sample: list[float] = []
+    for gradient in _plain(dense[:: len(dense) // GRADIENTS_SAMPLED | 1]):
+        sample += gradient.reshape(-1)[:: gradient.numel() // ELEMENTS_PER_GRADIENT | 1].tolist()
+    return sample if all(map(math.isfinite, sample)) else []
 
 
 def batch_checksum(batch: Any) -> int:

@@ -1,12 +1,14 @@
 """Stops a rehearsed script before it writes into the real job's checkpoint directory.
 
 ProcGuard's own files go elsewhere, but a script may also keep its final model or its log there.
+All other writes are reported, so that the rehearsal finds the models that are saved outside of ``{out}``.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +16,7 @@ from procguard.errors import UsageError
 from procguard.system.after_import import after_import
 
 WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
-_CHANGED_ARGUMENTS = {"os.remove": 1, "os.truncate": 1, "shutil.rmtree": 1, "os.rename": 2}
-"""For each audit event, how many of its first arguments are paths that it changes."""
+_DELETING_EVENTS = ("os.remove", "os.truncate", "shutil.rmtree")
 
 
 def is_inside(path: str, directory: str) -> bool:
@@ -25,7 +26,8 @@ def is_inside(path: str, directory: str) -> bool:
 
 
 class Fence:
-    def __init__(self, run_directory: Path, real_directory: str) -> None:
+    def __init__(self, run_directory: Path, real_directory: str, on_write: Callable[[str], None]) -> None:
+        self._on_write = on_write
         self._run_directory = str(run_directory)
         self._protected = {real_directory} - {""}
 
@@ -42,17 +44,20 @@ class Fence:
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and arguments[2] & WRITE_FLAGS:
+            self._begin_write(arguments[0])
+        elif event == "os.rename":
             self._check(arguments[0])
-        elif event in _CHANGED_ARGUMENTS:
-            for path in arguments[: _CHANGED_ARGUMENTS[event]]:
-                self._check(path)
+            self._begin_write(arguments[1])
+            self._report_moved_files(Path(os.fsdecode(arguments[0])), Path(os.fsdecode(arguments[1])))
+        elif event in _DELETING_EVENTS:
+            self._check(arguments[0])
 
     def _guard_torch_save(self, module: Any) -> None:
         writer = module._open_zipfile_writer_file
         original = writer.__init__
 
         def initialize(instance: Any, name: str, *args: Any, **kwargs: Any) -> None:
-            self._check(name)
+            self._begin_write(name)
             original(instance, name, *args, **kwargs)
 
         writer.__init__ = initialize
@@ -61,10 +66,20 @@ class Fence:
         original = module.serialize_file
 
         def serialize_file(tensors: Any, filename: Any, *args: Any, **kwargs: Any) -> Any:
-            self._check(filename)
+            self._begin_write(filename)
             return original(tensors, filename, *args, **kwargs)
 
         module.serialize_file = serialize_file
+
+    def _begin_write(self, target: Any) -> None:
+        self._check(target)
+        if isinstance(target, (str, bytes, os.PathLike)):
+            self._on_write(os.path.abspath(os.fsdecode(target)))
+
+    def _report_moved_files(self, source: Path, target: Path) -> None:
+        for directory, _, names in os.walk(source):
+            for name in names:
+                self._on_write(os.path.abspath(target / Path(directory, name).relative_to(source)))
 
     def _check(self, target: Any) -> None:
         if not (self._protected and isinstance(target, (str, bytes, os.PathLike))):

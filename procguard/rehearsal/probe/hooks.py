@@ -30,10 +30,10 @@ def install() -> None:
         return
     directory = RunDirectory(path)
     instructions = directory.instructions()
-    fence = Fence(path, instructions.real_directory)
-    fence.install()
     passes = Passes()
     tracer = Tracer(directory, instructions, passes)
+    fence = Fence(path, instructions.real_directory, tracer.record_write)
+    fence.install()
     after_import("torch.utils.data.dataloader", passes.install)
     after_import("torch.optim.optimizer", tracer.install)
     if instructions.faults:

@@ -1,4 +1,4 @@
-"""Places a snapshot before each kill, and measures all snapshots.
+"""Places a snapshot before each kill, measures all snapshots, and reads the state that they save and load.
 
 A short job takes so few snapshots that every resume would otherwise begin in its first steps.
 """
@@ -30,6 +30,7 @@ class SnapshotSteering:
         from procguard.snapshots.schedule import Schedule
 
         self._watch_step_ends(session_module.Session)
+        self._watch_loads(session_module.Session)
         self._steer_votes(Schedule)
         self._measure(session_module.Snapshotter)
 
@@ -37,6 +38,7 @@ class SnapshotSteering:
         original = session_class.end_step
 
         def end_step(*args: Any, **kwargs: Any) -> None:
+            self._tracer.read_state()
             self._is_ending_step = True
             try:
                 original(*args, **kwargs)
@@ -44,6 +46,15 @@ class SnapshotSteering:
                 self._is_ending_step = False
 
         session_class.end_step = end_step
+
+    def _watch_loads(self, session_class: Any) -> None:
+        original = session_class.finish_resume
+
+        def finish_resume(*args: Any, **kwargs: Any) -> None:
+            original(*args, **kwargs)
+            self._tracer.read_state()
+
+        session_class.finish_resume = finish_resume
 
     def _steer_votes(self, schedule_class: Any) -> None:
         original = schedule_class.vote
