@@ -239,7 +239,7 @@ class Verdict:
         if files.remarks:
             self.has_differences = True
         for title, listed in (
-            ("Remarks", files.remarks),
+            ("Remarks, which may be noise" if self._is_noisy else "Remarks", files.remarks),
             ("Equal", files.equal),
             ("Equal except for times, added lines, or what varies in each run", files.similar),
             ("Values not compared, because they vary in each run", files.noisy),
