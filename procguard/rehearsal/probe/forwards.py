@@ -72,4 +72,4 @@ def _are_operations_recorded() -> bool:
 
     if torch._C._get_tracing_state() or torch._C._len_torch_dispatch_stack():
         return True
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+    return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
