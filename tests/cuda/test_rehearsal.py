@@ -14,7 +14,8 @@ from tests.cuda.emulator import kernels
 kernels.install()
 torch.cuda.set_device(rank)
 dist.init_process_group("nccl")
-model = nn.parallel.DistributedDataParallel(nn.Sequential(model[0], nn.BatchNorm1d(8), nn.Tanh(), model[2]).cuda())
+model = nn.Sequential(model[0], nn.BatchNorm1d(8), nn.Tanh(), model[2])
+model = nn.parallel.DistributedDataParallel(model.cuda())
 """
 
 
