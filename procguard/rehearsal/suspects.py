@@ -156,7 +156,8 @@ class _Resume:
     def compare(self, result: StateComparison) -> None:
         for label, actual in self._after.at_update.items():
             expected = self._expected(label)
-            if not expected:
+            # A variable that the reference lacks is set only by a resume, as the loaded checkpoint is.
+            if not (expected and self._history[label]):
                 continue
             kind = Kind.of(expected)
             if actual == expected or self._is_restored(label, kind):
@@ -222,7 +223,7 @@ class _Resume:
         return self._history[label][:1] == [self._after.at_update[label]]
 
     def _suspect(self, label: str, expected: str, actual: str) -> Suspect:
-        initial, *later = self._history[label] or [expected]
+        initial, *later = self._history[label]
         return Suspect(
             label,
             expected,

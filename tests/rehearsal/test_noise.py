@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from copy import copy
 
 import pytest
 
@@ -109,6 +110,20 @@ def test_a_late_effect_of_any_fault_is_a_difference(is_noisy, fault):
     job = Simulation(is_noisy=is_noisy, gradient=lambda state: 2 if state["seen"] > 34 else 1)
     outcome, output = job.judge(job.run(fault, seen=0))
     assert outcome is Outcome.DIFFERS and "update 36 differs" in output and "`seen`" in output, output
+
+
+def test_a_checkpoint_that_only_a_resume_loads_into_a_variable_is_not_lost_state():
+    job = Simulation()
+    run = job.run()
+    for attempt in run.attempts[1:]:
+        for record in [*attempt.readings, *attempt.updates]:
+            record.variables["`loaded` (train.py)"] = f"{Kind.TENSOR.value}{attempt.faults}"
+    # As after a kill, the earlier process has already made the update that the resume repeats.
+    run.attempts[1].updates.append(copy(run.attempts[2].updates[0]))
+    repeated = run.attempts[1].updates[-1]
+    repeated.variables = repeated.variables | {"`loaded` (train.py)": f"{Kind.TENSOR.value}1"}
+    outcome, output = job.judge(run)
+    assert outcome is Outcome.MATCHES and "`loaded`" not in output, output
 
 
 def test_bookkeeping_that_changes_the_gradients_is_not_excused():
