@@ -29,6 +29,7 @@ _ERROR = re.compile(r"(?:\S+: )?(?:fatal )?\w*error: .+|\S*python[\d.]*: .+", re
 _CPP_TERMINATE_PREFIX = "terminate called after throwing an instance of "
 _CPP_WHAT_PREFIX = "what():"
 _NCCL_WATCHDOG_PREFIX = "watchdog thread terminated with exception: "
+_NCCL2_WATCHDOG = re.compile(r"\] Aborting process on rank \d+ due to (.+)")
 _SOURCE_LOCATION = re.compile(r" in: \S+:\d+,")
 """The PyTorch source location in an NCCL error."""
 _ANSI_ESCAPE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
@@ -50,6 +51,7 @@ def termination_message(stderr: bytes) -> str:
     while lines and not lines[-1]:
         del lines[-1]
     reason = _torchrun_root_cause(lines) or _python_exception(lines) or _uncaught_cpp_exception(lines)
+    reason = reason or _nccl2_abort(lines)
     if not reason and lines and _TRACEBACK not in lines and _ERROR.fullmatch(lines[-1]):
         reason = lines[-1]
     return _sanitize_and_truncate(reason)
@@ -80,6 +82,14 @@ def _uncaught_cpp_exception(lines: Sequence[str]) -> str:
     for line, after in reversed(list(pairwise(lines))):
         if line.startswith(_CPP_TERMINATE_PREFIX):
             return after.strip().removeprefix(_CPP_WHAT_PREFIX).rpartition(_NCCL_WATCHDOG_PREFIX)[2]
+    return ""
+
+
+def _nccl2_abort(lines: Sequence[str]) -> str:
+    """Return why the watchdog of PyTorch's ``nccl2`` backend has aborted. It logs that, and throws nothing."""
+    for line in reversed(lines[-1 - LINES_AFTER_MAX :]):
+        if found := _NCCL2_WATCHDOG.search(line):
+            return f"NCCL {found[1]}"
     return ""
 
 

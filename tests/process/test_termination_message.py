@@ -126,3 +126,12 @@ def test_any_stderr_content_yields_one_printable_line_of_bounded_length(lines: l
     message = termination_message(b"\n".join(lines))
     assert message.isprintable()
     assert len(message) <= LENGTH_MAX
+
+
+def test_an_abort_by_the_watchdog_of_nccl2_has_its_reason():
+    stderr = (
+        b"[rank0]:[E102 ProcessGroupNCCL.cpp:638] [TC][rank=0][name=0] Aborting process on rank 0 due to "
+        b"error - timeout watchdog detected operation error\n"
+        b"[rank0]:[E102 FlightRecorderHook.cpp:600] FlightRecorderHook: dumping trace on collective failure\n"
+    )
+    assert termination_message(stderr) == "NCCL error - timeout watchdog detected operation error"
