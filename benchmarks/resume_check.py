@@ -24,7 +24,7 @@ from procguard.adapters.torch import Checkpointer
 from procguard.adapters.torch.one_world.resume_check import ResumeCheck
 from procguard.snapshots.server.core import SnapshotServer
 
-CALLS = "batch_fetched", "_before_update", "_after_update", "step_ended"
+CALLS = "batch_fetched", "_before_update", "_after_update", "step_agreed"
 STEP_MS, PERCENT_MAX = 200.0, 0.5
 LAYERS, WIDTH, BATCH, TOKENS = 24, 128, 4, 96
 

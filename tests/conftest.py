@@ -18,7 +18,7 @@ from tests.harness.seeds import SEED
 from tests.harness.training import Training
 from tests.lighthouse.running import PATIENT, Lighthouse
 
-pytest_plugins = ["tests.tiers", "tests.time_limit"]
+pytest_plugins = ["tests.internal_errors", "tests.tiers", "tests.time_limit"]
 
 # A developer's settings must not affect the tests or the processes that they start.
 for name in [name for name in os.environ if name.startswith(("PROCGUARD_", "TORCHFT_", "REPLICA_"))]:

@@ -376,10 +376,11 @@ def test_the_monitor_process_imports_only_zmq_msgspec_and_a_few_procguard_packag
 
 
 OWN_VARIABLE = re.compile(r"(PROCGUARD|TORCHFT)_\w+")
-WITHOUT_ENV_MODULE = ("hook", "transport.address_file", "transport.progress_channel")
+WITHOUT_ENV_MODULE = ("hook", "containment", "transport.address_file", "transport.progress_channel")
 """Modules that cannot import ``procguard.env``.
 
-The hook runs without ProcGuard. Listeners import the other two and must start quickly.
+The hook runs without ProcGuard, and loads ``containment``. Listeners import the other two and must start
+quickly.
 """
 
 

@@ -32,6 +32,7 @@ from procguard.agent.workers.results import launcher_exit_code, report, root_cau
 from procguard.agent.workers.run_record import RunRecord
 from procguard.agent.workers.standby import Standby
 from procguard.aliases import keep_old_names
+from procguard.containment.parts import CONSOLE
 from procguard.errors import AgentError, ChildFailedError, UsageError
 from procguard.report.console.launch import LaunchConsole
 from procguard.snapshots.storage.locations import absolute
@@ -257,7 +258,7 @@ def report_failure(error: ChildFailedError, console: LaunchConsole, show: Callab
     """Show the error unless the console has it already, and return the exit code."""
     failures = list(error.failures.values())
     first = root_cause(failures)
-    if not console.errors.has_printed(first.message):
+    if not CONSOLE.call(console.errors.has_printed, first.message):
         show(printable_lines(str(error)))
     propagate_error(first.error_file_data, first.exitcode)
     return launcher_exit_code(first, failures)

@@ -3,6 +3,9 @@
 Python does not pass the exit status to exit handlers, but three facts decide it. An uncaught exception is in
 ``sys.last_value``. A script that has run to its end has returned from its outermost frame. Any other script
 has raised ``SystemExit``, whose status was passed to ``sys.exit`` or is read by the interpreter.
+
+Seeing that read takes a change of the built-in type. Only a script that leaves its final checkpoint to an
+exit handler needs it, so ``watch_raised_exits`` is a separate call.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ class Ending(enum.Enum):
     SUCCESS = enum.auto()
     FAILURE = enum.auto()
     UNKNOWN = enum.auto()
-    """Another program has run the script, and has caught its ``SystemExit``."""
+    """The script has raised ``SystemExit`` itself, and its status was not watched or never read."""
 
 
 class _ExitCode:
@@ -39,6 +42,8 @@ class _ExitCode:
         self._original = vars(SystemExit)["code"]
 
     def install(self) -> None:
+        if vars(SystemExit)["code"] is not self._original:
+            return
         self._put(property(self._read, self._original.__set__, self._original.__delete__))
         atexit.register(self._put, self._original)
 
@@ -71,7 +76,6 @@ class ScriptExit:
         """Start watching for the script's exit. Call this while the script runs, before training."""
         if self._outermost is None:
             atexit.register(self._read_frame)
-            self._code.install()
         frame = current_frames().get(threading.main_thread().ident or 0)
         while frame is not None:
             self._outermost = frame
@@ -79,6 +83,10 @@ class ScriptExit:
         self._exit_functions = wrap_exit_functions()
         for function in self._exit_functions:
             function.requested_success = None  # the script has caught any earlier exit
+
+    def watch_raised_exits(self) -> None:
+        """Also learn the status of a ``raise SystemExit(...)``. Repeated calls do nothing."""
+        self._code.install()
 
     def ending(self) -> Ending:
         """Return how the script has ended. Call only from an exit handler."""

@@ -24,13 +24,20 @@ import json
 import os
 import sys
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 VARIABLE = "PROCGUARD_HOOK"
 """The environment variable that holds the hook's settings as JSON. See ``procguard.agent.workers.hook``."""
 
-# Makes the modules of procguard/system importable, such as ``.stacks``.
-__path__.append(os.path.join(os.path.dirname(os.path.dirname(__file__)), "system"))
+# Makes the modules of these packages importable, such as ``.stacks`` and ``.parts``.
+__path__.extend(
+    os.path.join(os.path.dirname(os.path.dirname(__file__)), name) for name in ("system", "containment")
+)
+
+if TYPE_CHECKING:
+    from procguard.containment import parts
+else:
+    from . import parts
 
 
 def install() -> None:
@@ -59,8 +66,8 @@ def install() -> None:
     if is_local_rank_0:
         from . import joining, sources
 
-        joining.warn_of_ignored_accelerate_config()
-        sources.record_sources(os.path.dirname(settings["prefix"]))
+        parts.WARNINGS.call(joining.warn_of_ignored_accelerate_config)
+        parts.WARNINGS.call(sources.record_sources, os.path.dirname(settings["prefix"]))
     is_replicated = os.environ.get("NUM_REPLICA_GROUPS", "") not in ("", "1")
     if settings.get("auto_prepare") or settings.get("reports_updates") or is_replicated:
         from . import joining
@@ -68,22 +75,27 @@ def install() -> None:
         if settings.get("auto_prepare"):
             joining.auto_prepare()
         if is_replicated and os.environ.get("RANK") == "0":
-            joining.warn_at_first_independent_step()
+            parts.WARNINGS.call(joining.warn_at_first_independent_step)
         elif settings.get("reports_updates") and is_local_rank_0:
-            joining.report_first_step(settings["prefix"])
+            parts.WARNINGS.call(joining.report_first_step, settings["prefix"])
+    with parts.DIAGNOSIS:
+        _start_monitoring(settings)
+    if settings["store"] and os.environ.get("WORLD_SIZE", "1") != "1":
+        with suppress(KeyError, ValueError):  # a wrapper script may have unset MASTER_PORT
+            from . import default_store
+
+            default_store.DefaultStore(settings).install()
+
+
+def _start_monitoring(settings: dict[str, Any]) -> None:
     try:
         from . import build_lock, monitor, tracebacks
 
         build_lock.install()
         tracebacks.install(settings["prefix"], settings.get("python"))
         monitor.Monitor(settings).start()
-    except Exception as error:  # noqa: BLE001 - the script must run even if it cannot be monitored
+    except (OSError, RuntimeError, ImportError) as error:  # the worker may lack files, threads or ctypes
         print(f"procguard-run: hang diagnosis is unavailable in this worker: {error!r}", file=sys.stderr)
-    if settings["store"] and os.environ.get("WORLD_SIZE", "1") != "1":
-        with suppress(KeyError, ValueError):  # a wrapper script may have unset MASTER_PORT
-            from . import default_store
-
-            default_store.DefaultStore(settings).install()
 
 
 def take_settings() -> dict[str, Any]:

@@ -23,9 +23,10 @@ from .exit_calls import EXIT_FUNCTIONS, ExitFunction
 from .locations import is_installed
 
 if TYPE_CHECKING:
+    from procguard.containment import causes, error_log
     from procguard.system import stacks
 else:
-    from . import stacks
+    from . import causes, error_log, stacks
 
 CHAIN_MAX = 8
 RECENT_S = 60.0
@@ -115,10 +116,12 @@ class ExceptionLog:
             chain: list[dict[str, Any]] = []
             while error is not None and len(chain) < CHAIN_MAX:
                 frames = list(traceback.walk_tb(error.__traceback__))
-                link = {
+                link: dict[str, Any] = {
                     "stack": stacks.stack_of(frames),
                     "wait": waits.detect_wait_for_ranks(frames, is_blocked=False),
                 }
+                if when == "uncaught" and not chain and causes.is_internal(error):
+                    link["internal_error"] = error_log.summarize(error)
                 chain.insert(0, {"error": message_of(error)[:TEXT_CHARS_MAX], **link})
                 error = error.__cause__ or error.__context__
             return {"chain": chain, "traceback": text[-TEXT_CHARS_MAX:], "when": when, "at": time.time()}

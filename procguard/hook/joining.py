@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 # At run time, this package also finds the modules of ``procguard.system`` (see ``__init__``).
 if TYPE_CHECKING:
+    from procguard.containment import parts
     from procguard.system.after_import import after_import
 else:
+    from . import parts
     from .after_import import after_import
 
 USAGE = 2
@@ -57,6 +59,7 @@ def report_first_step(prefix: str) -> None:
     after_import("torch.optim.optimizer", partial(_mark_first_step, f"{prefix}{UPDATED_SUFFIX}"))
 
 
+@parts.WARNINGS.function()
 def _mark_first_step(path: str, module: Any) -> None:
     is_marked = False
 
@@ -72,6 +75,7 @@ def _mark_first_step(path: str, module: Any) -> None:
         module.register_optimizer_step_post_hook(after_step)
 
 
+@parts.WARNINGS.function()
 def _watch_optimizers(module: Any) -> None:
     initialize = module.Optimizer.__init__
     has_warned = False
@@ -105,6 +109,7 @@ def warn_of_ignored_accelerate_config() -> None:
         after_import("accelerate.state", partial(_warn_at_first_use, path))
 
 
+@parts.WARNINGS.function()
 def _warn_at_first_use(path: str, module: Any) -> None:
     initialize = module.AcceleratorState.__init__
     has_warned = False

@@ -16,12 +16,17 @@ import signal
 import socket
 import time
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import VARIABLE, channel, flight_recorder, progress_bars
 from .import_log import ImportLog
 from .inspector import Inspector
 from .wait_counts import WaitCounts
+
+if TYPE_CHECKING:
+    from procguard.containment import parts
+else:
+    from . import parts
 
 REQUEST_TIMEOUT_S = 5.0
 
@@ -89,8 +94,10 @@ class Monitor:
         os.execve = execve_with_hook
 
     def _serve(self, fd: int) -> None:
-        self._inspector.attach_signal_thread()
-        with suppress(OSError):  # stop serving if the script closes the socket's file descriptor
+        with parts.DIAGNOSIS:
+            self._inspector.attach_signal_thread()
+        # Stop serving if the script closes the socket's file descriptor.
+        with parts.HANG_DETECTION, suppress(OSError):
             while True:
                 if self._await_request(fd):
                     listener = socket.socket(fileno=fd)
@@ -106,7 +113,9 @@ class Monitor:
                         os.close(old)
                         self._inspector.reopen()
                 self._report_progress()
-                progress_bars.mark_streams()
+                parts.CONSOLE.call(progress_bars.mark_streams)
+        if parts.HANG_DETECTION.has_failed:
+            os.close(fd)  # a refused connection tells the agent that missing reports do not mean a hang
 
     def _await_request(self, fd: int) -> bool:
         """Take samples until a request arrives. Return False if a progress report is due first."""
@@ -116,11 +125,11 @@ class Monitor:
         while (delay_s := self._waits.delay_s()) < deadline - time.monotonic():
             if poll.poll(delay_s * 1000):
                 return True
-            self._waits.sample()
+            parts.STRAGGLERS.call(self._waits.sample)
         return bool(poll.poll(max(0.0, deadline - time.monotonic()) * 1000))
 
     def _answer(self, connection: socket.socket) -> None:
-        with connection, suppress(OSError, ValueError):
+        with connection, parts.DIAGNOSIS, suppress(OSError, ValueError):
             connection.settimeout(REQUEST_TIMEOUT_S)
             request = channel.receive(connection)
             if request == "state":

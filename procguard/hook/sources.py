@@ -12,7 +12,12 @@ import sys
 import zlib
 from contextlib import suppress
 from importlib.machinery import SourceFileLoader
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from procguard.containment import parts
+else:
+    from . import parts
 
 FILE_NAME = "sources.jsonl"
 """In the hooks' directory. Each line has a path, the number of an attempt, and a checksum."""
@@ -27,6 +32,7 @@ def record_sources(directory: str) -> None:
     get_filename = SourceFileLoader.get_filename
     recorded: set[str] = set()
 
+    @parts.WARNINGS.function()
     def record(path: str) -> None:
         if "-packages/" in path or path.startswith(_LIBRARIES) or path in recorded or os.getpid() != pid:
             return

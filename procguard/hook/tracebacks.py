@@ -4,7 +4,8 @@ An error's traceback goes to a file in the worker's log directory. Its message g
 from which the agent prints it once for all ranks. A ``UsageError`` also gets its exit code, which prevents
 restarts, if no ``Manager`` exists yet to set it.
 
-Other exceptions print as usual, and so does everything with ``LOGLEVEL=DEBUG``.
+Other exceptions print as usual, and so does everything with ``LOGLEVEL=DEBUG``. A bug in ProcGuard is also
+reported as an internal error.
 """
 
 from __future__ import annotations
@@ -15,9 +16,15 @@ import sys
 import traceback
 from contextlib import redirect_stderr, suppress
 from types import TracebackType
+from typing import TYPE_CHECKING
 
 from .joining import USAGE
 from .locations import is_installed
+
+if TYPE_CHECKING:
+    from procguard.containment import causes, error_log
+else:
+    from . import causes, error_log
 
 LOG_NAME = "traceback.log"
 SUFFIX = ".error"
@@ -46,6 +53,8 @@ def install(prefix: str, launchers_python: str | None = None) -> None:
                 )
                 return
         previous(kind, error, trace)
+        if causes.is_internal(error):
+            error_log.record(error, "training", "a worker has failed")
         # The prefix ends with the local rank. Only one worker prints the hint, since all lack the module.
         is_first = prefix.endswith("/0") and is_worker
         if isinstance(error, ModuleNotFoundError) and sys.executable == launchers_python and is_first:

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from math import inf
 from typing import Any
 
@@ -143,6 +144,10 @@ class Core:
     @property
     def epoch(self) -> int:
         return self._ids.epoch
+
+    def contain_errors(self, boundary: AbstractContextManager[None]) -> None:
+        """Run the bookkeeping inside ``boundary``, so that its errors do not keep quorums from forming."""
+        self._outbox.observing = boundary
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
         """Process one event and return its effects. ``now`` is in monotonic seconds and must not decrease."""
@@ -310,7 +315,8 @@ class Core:
             # The members of a rendezvous are nodes, which form no quorums and so have no health to check.
             jobs = [job for job in self.members.jobs.values() if job.job_id not in self.rendezvous.runs]
             self._health.check(jobs, now)
-            self._accounts.expire(now)
+            with self._outbox.observing:
+                self._accounts.expire(now)
             self.rendezvous.silent_nodes.evict_replaceable_nodes(self.node_list.lease, now)
             for job in self.members.jobs.values():
                 self._quorums.poll_standing_quorum(job, now)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 from msgspec import Struct
@@ -124,6 +125,8 @@ class Outbox:
         self.deferred: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self.withhold: Callable[[Log], bool] | None = None
         """A filter that returns True if it takes charge of posting an alert, which is then only logged."""
+        self.observing: AbstractContextManager[None] = nullcontext()
+        """Encloses what only serves the status, the report or alerts. The event loop sets its boundary."""
 
     def send(self, peer: bytes, message: Message) -> None:
         """Send a message to one connection. Does nothing if ``peer`` is empty."""
@@ -150,7 +153,9 @@ class Outbox:
         """Log ``text`` and post it to the alert webhook."""
         fields = {"event": event, "job_id": job_id, "replica_id": replica_id, "step": step, "text": text}
         alert = Log(level, text, job_id, replica_id, {**fields, **extra_fields})
-        is_withheld = self.withhold is not None and self.withhold(alert)
+        is_withheld = False
+        with self.observing:
+            is_withheld = self.withhold is not None and self.withhold(alert)
         self.effects.append(Log(level, text, job_id, replica_id) if is_withheld else alert)
 
     def defer(self, work: Callable[..., None], *arguments: Any) -> None:

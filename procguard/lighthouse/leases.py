@@ -75,7 +75,8 @@ class Leases:
         if slot.group_rank == 0 and heartbeat.step != member.step:
             member.step = heartbeat.step
             job = self._members.jobs[member.job_id]
-            job.incidents.record_heartbeat(member.replica_id, heartbeat.step, member.answer, now)
+            with self._outbox.observing:
+                job.incidents.record_heartbeat(member.replica_id, heartbeat.step, member.answer, now)
             job.record_step(member, heartbeat.step, now)
         if peer:  # empty for a heartbeat on the one-way connection
             slot.listener_peer = peer

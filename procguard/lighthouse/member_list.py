@@ -237,7 +237,8 @@ class MemberList:
         job = self.jobs[member.job_id]
         job.notices.add(notice)
         job.record_end(member, notice, now)
-        add_end(job, member, notice, slot, now)
+        with self._outbox.observing:
+            add_end(job, member, notice, slot, now)
         if job.standing is not None:
             job.standing.on_member_departed(member.replica_id, member.incarnation, cause.kind)
         self.mark_changed(member.job_id)
@@ -269,16 +270,18 @@ class MemberList:
         for notice in batch.notices:
             member = job.members.get(notice.replica_id)
             slots = member.slots.values() if member and member.incarnation == notice.incarnation else ()
-            job.incidents.record_incident(
-                notice,
-                last,
-                now,
-                silent_s=now - min([slot.heartbeat_at for slot in slots], default=now),
-                notified_ranks=notified_ranks,
-                hosts=tuple(sorted({slot.process.host for slot in slots}))[:NAMES_SHOWN_MAX],
-            )
+            with self._outbox.observing:
+                job.incidents.record_incident(
+                    notice,
+                    last,
+                    now,
+                    silent_s=now - min([slot.heartbeat_at for slot in slots], default=now),
+                    notified_ranks=notified_ranks,
+                    hosts=tuple(sorted({slot.process.host for slot in slots}))[:NAMES_SHOWN_MAX],
+                )
         if batch.notices and not live:
-            job.incidents.record_no_members(batch.notices[-1].left, now)
+            with self._outbox.observing:
+                job.incidents.record_no_members(batch.notices[-1].left, now)
 
     def forget_ended(self, job: Job, now: float) -> None:
         """Garbage-collect old failed or departed members, and the job itself once it is empty.
@@ -292,7 +295,8 @@ class MemberList:
                 self._forget(member)
                 del job.members[member.replica_id]
         if not job.members:
-            job.incidents.record_no_members(gracefully=True, now=now)  # close this run's failure history
+            with self._outbox.observing:
+                job.incidents.record_no_members(gracefully=True, now=now)  # close this run's failure history
             if len(self.jobs) > ENDED_JOBS_MAX or not job.incidents.is_worth_keeping(now):
                 del self.jobs[job.job_id]
 

@@ -31,6 +31,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
+from procguard.containment import error_log
+from procguard.containment.parts import LIGHTHOUSE_RECORDS
 from procguard.errors import ProtocolError, StateError
 from procguard.lighthouse.core import Core
 from procguard.lighthouse.events import (
@@ -117,6 +119,7 @@ class Service:
     ) -> None:
         self._alert = alert
         self._core = core
+        core.contain_errors(LIGHTHOUSE_RECORDS)
         self._transport = transport
         self._persist_epoch = persist_epoch
         self._clock = clock
@@ -320,6 +323,7 @@ class Service:
             self._counters["errors of the lighthouse itself"] += 1
             text = f"Internal error: {type(event).__name__} failed and was dropped; please report this bug"
             self._internal_errors.write(now, text, logging.ERROR, error)
+            error_log.record(error, "lighthouse", "the lighthouse has dropped a message")
 
     def _send(self, effect: SendMessage) -> None:
         self._has_sent = True
@@ -346,7 +350,8 @@ class Service:
             fields = {"job_id": effect.job_id, "replica_id": effect.replica_id}
             logger.log(effect.level, "%s", effect.text, extra={"fields": fields})
             if effect.event is not None and self._alert is not None:
-                self._alert({**effect.event, "time": time.time()})
+                with LIGHTHOUSE_RECORDS:
+                    self._alert({**effect.event, "time": time.time()})
         self._log_lines.clear()
 
 

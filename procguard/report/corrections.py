@@ -17,6 +17,7 @@ from procguard.report.record import INCIDENTS_MAX, Incident, LaunchRecord, NodeE
 from procguard.wire.feed_messages import EventCause
 
 _INFERRED = (EventCause.UNSEEN, EventCause.NOT_BACK)
+INTERNAL_ERROR_TOPIC = "internal error"
 
 
 def add_node_event(record: LaunchRecord, event: NodeEvent, *, is_final: bool) -> None:
@@ -26,6 +27,8 @@ def add_node_event(record: LaunchRecord, event: NodeEvent, *, is_final: bool) ->
     """
     if event.kind == "departure":
         _excuse_loss(record, event)
+    elif event.kind == "error":
+        record.warnings = {INTERNAL_ERROR_TOPIC: event.cause} | record.warnings
     elif is_final or event.attempt != record.attempt:
         _add_failure(record, event)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from procguard.containment.parts import REPORT
 from procguard.errors import UsageError
 from procguard.lighthouse.lease import read_lease
 from procguard.report import store
@@ -22,6 +23,7 @@ SHARED_SUFFIX = "00000000"
 """No round has appointed a writer, so nodes that fail together must choose the same name."""
 
 
+@REPORT.function()
 def record_failed_start(directory: str, began_at: float, error: str, facts: Facts) -> None:
     """Store the record and the page of a launch that has started no workers.
 
@@ -41,6 +43,7 @@ def record_failed_start(directory: str, began_at: float, error: str, facts: Fact
     start_thread("procguard-report", _store, directory, record).join(FINISH_TIMEOUT_S)
 
 
+@REPORT.function()
 def _store(directory: str, record: LaunchRecord) -> None:
     with suppress(OSError, ValueError, UsageError):  # the launch's own error is the one to show
         storage = storage_at(locate(directory), store.RETRY_S)

@@ -37,7 +37,7 @@ class EventReader:
 
         A preempted job passes ``only_failures``, because it has no time to read the departures of all nodes.
         """
-        suffixes = (".failure",) if only_failures else (".failure", ".departure")
+        suffixes = (".failure", ".error") if only_failures else (".failure", ".error", ".departure")
         names = {name for name in storage.names(REPORT_DIRECTORY) if name.endswith(suffixes)}
         events = []
         for name in sorted(names - self._seen)[:READS_MAX]:

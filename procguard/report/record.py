@@ -93,9 +93,9 @@ class Incident(Struct, frozen=True):
 
 
 class NodeEvent(Struct, frozen=True):
-    """A failure or departure on one node, which the other nodes may not have seen."""
+    """A failure, departure or internal error on one node, which the other nodes may not have seen."""
 
-    kind: Literal["failure", "departure"]
+    kind: Literal["failure", "departure", "error"]
     at: Time
     hosts: Hosts
     cause: Text

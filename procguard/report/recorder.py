@@ -32,6 +32,8 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from procguard.admin.query import RECONNECT_AFTER_S, Observer
+from procguard.containment.boundary import uncontained
+from procguard.containment.parts import REPORT
 from procguard.report import corrections
 from procguard.report.accounting import closed
 from procguard.report.builder import RecordBuilder, described
@@ -80,6 +82,7 @@ class Summary(NamedTuple):
     warnings: tuple[tuple[str, str], ...] = ()
 
 
+@REPORT.methods
 class Recorder:
     """Keeps the record of one launch on one node.
 
@@ -105,6 +108,7 @@ class Recorder:
         self._follower: threading.Thread | None = None
         self._writer = RecordWriter(self._launch, directory, is_writer)
 
+    @REPORT.function(even_if_off=True)
     def follow(
         self, connect: Callable[[], MemberTransport], job_id: str, *, is_external: bool = False
     ) -> None:
@@ -112,7 +116,10 @@ class Recorder:
         self._is_external = is_external
         self._writer.has_replicas = True
         self._follower = self._follower or start_thread(
-            "procguard-report", lambda: self._follow(connect, job_id)
+            "procguard-report",
+            REPORT.keep_running,
+            lambda: self._follow(connect, job_id),
+            self._stop_following,
         )
 
     def explain(
@@ -228,6 +235,7 @@ class Recorder:
         if has_peers and has_events and self._directory():
             self._writer.share(event)
 
+    @REPORT.function(otherwise=False)
     def has_departed(self, host: str) -> bool:
         """Return whether the launcher on ``host`` has stated that it left the latest attempt on request."""
         with self._launch.lock:
@@ -254,17 +262,33 @@ class Recorder:
         note = described(EventKind.NOTE, "", (), problem)
         self._queue(note._replace(seconds=seconds, cause=EventCause.STORAGE))
 
+    @REPORT.function(even_if_off=True)
     def set_warning(self, topic: str, text: str) -> None:
         """Replace the warning on ``topic``. An empty text withdraws it."""
         with self._launch.lock:
             self._launch.warnings = self._launch.warnings | {topic: text}
 
+    @REPORT.function(otherwise=False, even_if_off=True)
+    def share_error(self, line: str) -> bool:
+        """Pass this node's internal error to the writer. Return False if that is not possible yet."""
+        with self._launch.lock:
+            own = self._launch.builder.record
+            event = NodeEvent(
+                "error", self._launch.now(), (), clipped(line), own.step, own.attempt, self._launch.began_at
+            )
+        if not (own.feeds and self._directory()):
+            return False
+        self._writer.share(event)
+        return True
+
+    @REPORT.function(even_if_off=True)
     def set_facts(self, **fields: Any) -> None:
         """Set fields of ``Facts``. After a takeover, the other fields keep their stored values."""
         Facts(**fields)  # an unknown field must raise in the caller's thread
         with self._launch.lock:
             self._launch.own_facts |= fields
 
+    @uncontained
     def amend_facts(self) -> None:
         """Store the facts that were set after ``finish``, such as the launcher's own last checkpoint.
 
@@ -273,6 +297,7 @@ class Recorder:
         self._writer.amend_facts()
 
     @property
+    @REPORT.function(otherwise="", even_if_off=True)
     def directory(self) -> str:
         """The checkpoint directory, or an empty string while it is unknown."""
         return self._directory()
@@ -281,6 +306,7 @@ class Recorder:
     def facts(self) -> Facts:
         return self._launch.facts
 
+    @REPORT.function(even_if_off=True)
     def mark_delivered(self, key: str) -> None:
         """Record that the webhook has received a notification, so that no later writer repeats it."""
         with self._launch.lock:
@@ -289,10 +315,12 @@ class Recorder:
             self._writer.amend_delivered()
 
     @property
+    @REPORT.function(otherwise=False, even_if_off=True)
     def is_writer(self) -> bool:
         """Whether this node now stores the record, and has tried to read what its predecessor stored."""
         return self._writer.is_writing
 
+    @uncontained
     def current(self) -> LaunchRecord:
         """Return a copy of the record. After ``finish``, this is the final one, from which the summary is."""
         with self._launch.lock:
@@ -301,26 +329,31 @@ class Recorder:
         return self._launch.current()
 
     @property
+    @REPORT.function()
     def previous_step(self) -> int | None:
         """The step at which the previous launch was interrupted, once that has been read."""
         return self._launch.previous_step
 
     @property
+    @REPORT.function(otherwise=0.0)
     def earlier_launches_s(self) -> float:
         """How long the job's earlier launches have trained, once that has been read."""
         return self._launch.earlier_launches_s
 
-    def incidents(self) -> list[Incident]:
+    @REPORT.function(otherwise=())
+    def incidents(self) -> Sequence[Incident]:
         """Return this launch's incidents, oldest first."""
         with self._launch.lock:
             return self._launch.builder.record.all_incidents
 
+    @REPORT.function(otherwise=0.0)
     def lost_s(self) -> float:
         """Return the time for which this launch has paused or repeated steps so far."""
         with self._launch.lock:
             return sum(self._launch.builder.record.lost_s.values())
 
-    def finish(self, outcome: Outcome | None, *, awaits_writer: bool = False) -> Summary:
+    @REPORT.function(even_if_off=True)
+    def finish(self, outcome: Outcome | None, *, awaits_writer: bool = False) -> Summary | None:
         """Fetch the last events and write the page. Later calls return the same result.
 
         Set ``awaits_writer`` if the whole job ends. This node then waits for the writer's final record.

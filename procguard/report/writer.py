@@ -28,6 +28,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from procguard.containment.parts import REPORT
 from procguard.errors import UsageError
 from procguard.report import store
 from procguard.report.launch_state import LaunchState
@@ -98,9 +99,10 @@ class RecordWriter:
 
     # --- while the launch runs
 
+    @REPORT.function(even_if_off=True)
     def _run(self) -> None:
         try:
-            self._keep_syncing()
+            REPORT.keep_running(self._keep_syncing, self._stop)
         finally:
             self._finished.set()
         with suppress(OSError, ValueError, UsageError):
@@ -201,6 +203,7 @@ class RecordWriter:
         """Store a failure or departure on this node for the other nodes to read, without blocking."""
         self._sharing = start_thread("procguard-report", self._share, event)
 
+    @REPORT.function(even_if_off=True)
     def _share(self, event: NodeEvent) -> None:
         with suppress(OSError, ValueError, UsageError):  # the writer warns of a failing directory
             write_event(self._storage(), event)
@@ -272,6 +275,7 @@ class RecordWriter:
             storage.put(store.page_name(storage), content)
             self._rewrite_final()
 
+    @REPORT.function(even_if_off=True)
     def _rewrite_final(self) -> None:
         assert self.final is not None
         record = self._stored.amended(self.final)

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from procguard.containment.error_log import DIRECTORY_VARIABLE, HEADLINE
 from procguard.demo.processes import running_tagged, tagged_environment
 from procguard.errors import ProcGuardError
 from procguard.selftest.records import (
@@ -37,6 +38,7 @@ TRAINER = "procguard.selftest.trainer"
 PROGRESS_TIMEOUT_S = 10
 """Ends a hang on the releases of PyTorch that give too little evidence of a deadlock."""
 POLL_S = 0.1
+ERRORS_DIRECTORY = "errors"
 WAIT_SHARE = 0.5
 """The share of the whole time that one wait may take, so that a hung job leaves time for the other jobs."""
 LOG_CHARS_KEPT = 50_000
@@ -109,6 +111,8 @@ class Job:
             lines = self._commits_file.read_bytes().split(b"\n")[len(self.commits) : -1]
             for line in lines:
                 self._add(msgspec.json.decode(line, type=resolved(Commit)))
+            if self._internal_errors():  # a job survives most of them, so no other check would fail
+                raise JobFailed(f"{HEADLINE}; its traceback is at the end of the log")
             if condition():
                 return
             if code is not None:
@@ -129,7 +133,12 @@ class Job:
         return [msgspec.json.decode(line) for log in logs for line in log.split(b"\n")[:-1]]
 
     def log(self) -> str:
-        return self._log.read_text(errors="replace")[-LOG_CHARS_KEPT:]
+        return self._log.read_text(errors="replace")[-LOG_CHARS_KEPT:] + self._internal_errors()
+
+    def _internal_errors(self) -> str:
+        return "".join(
+            path.read_text(errors="replace") for path in self._directory.glob(f"{ERRORS_DIRECTORY}/*")
+        )
 
     def _add(self, commit: Commit) -> None:
         # ProcGuard retires a replica that has diverged, so a wait for it would only run out of time.
@@ -142,6 +151,7 @@ class Job:
         directory = self._directory
         # A killed job leaves temporary files. The jobs also share the compiler's cache there.
         environment = tagged_environment(directory) | environment | {"TMPDIR": str(directory.parent)}
+        environment[DIRECTORY_VARIABLE] = str(directory / ERRORS_DIRECTORY)
         with running_tagged(command, environment, self._log, directory) as launcher:
             self.launcher = launcher
             yield

@@ -48,6 +48,8 @@ class Vote(NamedTuple):
     mirror_lacks_memory: bool = False
     is_withheld: bool = False
     """The step committed, but its state must not be saved."""
+    has_internal_error: bool = False
+    """A bug in ProcGuard has kept this rank from saving."""
 
     @property
     def abandons_mirror(self) -> bool:

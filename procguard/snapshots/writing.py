@@ -15,6 +15,7 @@ from functools import cache
 from math import inf
 from pathlib import Path
 
+from procguard.containment.parts import SNAPSHOTS
 from procguard.errors import CheckpointError, ProcGuardError
 from procguard.snapshots.activity import WriterActivity
 from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
@@ -168,7 +169,8 @@ class Write:
             self.error = self.error or str(error)
         except BaseException as error:
             self.error = repr(error)
-            raise
+            with SNAPSHOTS:
+                raise
         finally:
             self._done.set()
 

@@ -11,6 +11,7 @@ import atexit, contextlib, sys
 from procguard.client.script_exit import replace_exit_status, script_exit
 atexit.register(lambda: print(script_exit.ending().name))
 script_exit.watch()
+script_exit.watch_raised_exits()
 """
 
 

@@ -613,7 +613,7 @@ def test_deferred_log_lines_are_written_at_shutdown(
 
 
 def test_an_exception_in_the_core_is_logged_with_its_traceback_and_does_not_stop_the_loop(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, internal_errors
 ) -> None:
     class RaisingCore(Core):
         def step(self, event: Event, now: float) -> tuple[Effect, ...]:
@@ -630,6 +630,7 @@ def test_an_exception_in_the_core_is_logged_with_its_traceback_and_does_not_stop
     assert record.levelno == logging.ERROR
     assert "no transition from HERE on THERE" in caplog.text
     assert "Traceback" in caplog.text
+    assert len(internal_errors()) == 1
 
 
 def test_the_service_runs_until_its_stop_callback_returns_true(lighthouse: Lighthouse) -> None:

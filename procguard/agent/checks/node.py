@@ -26,6 +26,7 @@ from procguard.agent.checks.rules import Finding
 from procguard.agent.link import GroupLink
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import Round
+from procguard.containment.parts import NODE_CHECKS
 from procguard.env import TrainerSettings
 from procguard.errors import ProcGuardError
 from procguard.process.command_runner import CommandRunner
@@ -76,6 +77,7 @@ class NodeChecks:
         self._failed_rounds = 0
         self._skipped: set[str] = set()
 
+    @NODE_CHECKS.function(otherwise="")
     def before_round(self, *, has_failed: bool) -> str:
         """Check this node's own hardware.
 
@@ -99,6 +101,7 @@ class NodeChecks:
         has_ring = self._rendezvous and self._rendezvous.limits.max_nodes >= rules.RING_NODES_MIN
         return self._decide(failures(findings)) if findings or (has_ring and not self._round) else ""
 
+    @NODE_CHECKS.function(otherwise="")
     def before_workers(self, round_: Round) -> str:
         """Look for a bad link, if the same nodes keep failing. All nodes make this decision identically."""
         # The restart count rises only after a worker failure, not when nodes join or leave.

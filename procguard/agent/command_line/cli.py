@@ -19,13 +19,16 @@ from typing import Any
 from procguard.agent.command_line import accelerate_config, slurm
 from procguard.agent.command_line.job_plan import build_plan
 from procguard.agent.command_line.monitoring import monitoring_of
-from procguard.agent.command_line.options import parse
+from procguard.agent.command_line.options import CommandLine, parse
 from procguard.agent.command_line.slurm_allocation import Allocation
 from procguard.agent.launch import report_failure, run_group
 from procguard.agent.link import GroupLink
 from procguard.agent.plan import JobPlan
 from procguard.agent.status.collector import script_name
 from procguard.agent.workers.launch_directory import launch_directory
+from procguard.containment import error_log
+from procguard.containment.causes import is_internal
+from procguard.containment.observers import check_disabled_names
 from procguard.errors import (
     ChildFailedError,
     LighthouseUnreachable,
@@ -34,7 +37,7 @@ from procguard.errors import (
     SignalException,
     UsageError,
 )
-from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
+from procguard.exit_codes import DONE, FAILED, SIGNAL_BASE, code_for
 from procguard.process.stop_signals import treat_preemption_as_sigterm
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.facts import Facts
@@ -66,13 +69,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             # After ``shared_after`` lines, the log first moves past any progress bar that a worker has left.
             with log_output(LOG_FORMAT, level, shared_after=1), launch_directory():
                 if line.options["from_slurm"]:
-                    slurm.exit_with_slurmstepd()
-                    allocation = Allocation(line.options["checkpoint_dir"], os.environ)
-                    slurm.watch_first_node(os.environ, slurm.run_command, allocation.why_job_cannot_continue)
+                    allocation = _join_allocation(line)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
-                line, variables = accelerate_config.apply(line, os.environ)
-                os.environ.update(variables)
-                os.environ.update(_script_defaults(line.options))
+                line = _export_settings(line)
                 plan = build_plan(line, os.environ)
                 # Serves the dashboard and posts to the webhook, from what the console knows.
                 publisher = Publisher(monitoring_of(line, plan, os.environ), console)
@@ -91,6 +90,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except ProcGuardError as error:
         print(f"procguard-run: {printable_lines(str(error))}", file=sys.stderr)
         status = code_for(error)
+    except Exception as error:
+        if not is_internal(error):  # such as the error of a custom rendezvous backend
+            raise
+        status = _fail_with_internal_error(error, level)
     with log_output(LOG_FORMAT, level, shared_after=None if status == DONE else 0):
         console.close(status)
         if publisher is not None:
@@ -100,6 +103,28 @@ def main(arguments: Sequence[str] | None = None) -> None:
             # If Slurm's batch script is gone, the job's last task has to end the allocation.
             allocation.finish(status)
     raise SystemExit(status)
+
+
+def _join_allocation(line: CommandLine) -> Allocation:
+    slurm.exit_with_slurmstepd()
+    allocation = Allocation(line.options["checkpoint_dir"], os.environ)
+    slurm.watch_first_node(os.environ, slurm.run_command, allocation.why_job_cannot_continue)
+    return allocation
+
+
+def _export_settings(line: CommandLine) -> CommandLine:
+    """Complete the workers' environment, and return the command line with Accelerate's settings."""
+    check_disabled_names()
+    line, variables = accelerate_config.apply(line, os.environ)
+    os.environ.update(variables)
+    os.environ.update(_script_defaults(line.options))
+    return line
+
+
+def _fail_with_internal_error(error: Exception, level: str) -> int:
+    with log_output(LOG_FORMAT, level):
+        error_log.record(error, "launcher", "this launcher has to exit")
+    return FAILED
 
 
 def _script_defaults(options: Mapping[str, Any]) -> dict[str, str]:

@@ -30,6 +30,8 @@ from procguard.agent.spec import Diagnosis, ProcessFailure
 from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.results import RoundState, exit_code_of, root_cause
 from procguard.client.rendezvous.rounds import Round
+from procguard.containment.error_log import HEADLINE
+from procguard.containment.parts import REPORT
 from procguard.errors import ReplicaGroupLost
 from procguard.exit_codes import DO_NOT_RETRY, DONE, FAILED, STOPPED
 from procguard.process.exits import Exit
@@ -83,6 +85,7 @@ class _Interruption:
         return Lost(text, self.failure.step if self.failure else None, host, is_cause, peer)
 
 
+@REPORT.methods
 class EventReporter:
     """Reports at most one interruption per attempt. Use it only from the agent's thread."""
 
@@ -162,6 +165,7 @@ class EventReporter:
             )
         )
 
+    @REPORT.function(even_if_off=True)
     def running(self) -> None:
         """Print the launch's first line, now that a worker is running."""
         state = self._state
@@ -263,11 +267,11 @@ class EventReporter:
             self._local_failure = text
             recorder.witnessed("failure", hosts, text, has_peers=self._console.has_peers)
 
-    def failed(self, secondary_ranks: Collection[int] = ()) -> None:
+    def failed(self, secondary_ranks: Collection[int] = (), internal_ranks: Collection[int] = ()) -> None:
         """Report the first failure among this node's workers, which have all exited.
 
         ``secondary_ranks`` have only lost their connection to a peer. If no other rank has failed here, the
-        round's cancellation may name the real cause.
+        round's cancellation may name the real cause. ``internal_ranks`` have failed in ProcGuard's own code.
         """
         if self._has_attempt_ended or not (failures := list(self._state.failures().values())):
             return
@@ -281,10 +285,12 @@ class EventReporter:
         if not primary:
             what = f"lost its connection to another rank, and {what}"
         text = f"{on_hosts(f'rank {first.rank}', [first.hostname])} {what}"
+        hosts = [first.hostname]
+        if first.rank in internal_ranks:
+            text = f"{HEADLINE}: rank {first.rank} {what}"
+            hosts = []
         was_terminated = -first.exitcode in (SIGTERM, *PREEMPTION_SIGNALS) and not first.ended_by_agent
-        self._interrupt(
-            Interrupted(text, None, [first.hostname], awaits_diagnosis=True, was_terminated=was_terminated)
-        )
+        self._interrupt(Interrupted(text, None, hosts, awaits_diagnosis=True, was_terminated=was_terminated))
         self._interruption.is_cause_certain |= -first.exitcode in CRASH_SIGNALS and not first.ended_by_agent
         self._interruption.exit_summary = f"rank {first.rank} on {first.hostname} failed: {first.text}"
         # If the traceback is already on the console, the launcher omits torchrun's closing summary of all
@@ -318,6 +324,7 @@ class EventReporter:
         self._console.flush(has_error_report=has_error_report)
         self._show_witnessed()
 
+    @REPORT.function(even_if_off=True)
     def concluded(self, outcome: Outcome, *, is_interrupted: bool) -> None:
         """Record how the run has ended, and finish the report unless ``snapshots_closed`` has to.
 
@@ -336,6 +343,7 @@ class EventReporter:
         if console.has_left or not console.is_stopped:
             console.finish_report(DONE if outcome.ending is OutcomeKind.SUCCEEDED else FAILED)
 
+    @REPORT.function(even_if_off=True)
     def snapshots_closed(self) -> None:
         """Finish the report of a stopped job, which depends on what the launcher could still save."""
         console = self._console

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from procguard.agent.hangs.collector import ExchangeFn
 from procguard.agent.hangs.liveness import SharedDetector
+from procguard.containment.parts import HANG_DETECTION
 from procguard.system.threads import JobThread
 
 IDLE_REPORT = struct.Struct(">Qd?")
@@ -45,6 +46,7 @@ def _decode(value: bytes) -> _IdleReport:
     return _IdleReport(*IDLE_REPORT.unpack_from(value), *STILL_REPORT.unpack_from(padded, IDLE_REPORT.size))
 
 
+@HANG_DETECTION.methods
 class IdleTimeExchange:
     """Exchanges idle times between nodes, so that progress on any node resets the progress timeout on all.
 

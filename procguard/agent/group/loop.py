@@ -39,7 +39,7 @@ from procguard.agent.group.lighthouse_state import LighthouseState
 from procguard.agent.group.machine import GroupMachine, Phase
 from procguard.agent.group.messages import Outcome, OutcomeKind
 from procguard.agent.group.monitor import WorkerMonitor
-from procguard.agent.group.protection import ProtectionWatch
+from procguard.agent.group.observers import group_observers
 from procguard.agent.group.recovery import Recovery
 from procguard.agent.group.rendezvous_calls import RendezvousCalls
 from procguard.agent.group.runner import WorkerRunner
@@ -64,6 +64,7 @@ from procguard.agent.workers.warm_policy import uses_standby
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import Round
 from procguard.client.rendezvous.standalone import StandaloneRendezvous
+from procguard.containment import parts
 from procguard.env import CHECKPOINT_DIR
 from procguard.errors import LighthouseUnreachable, NodeUnfit, RendezvousTimeout, SignalException, UsageError
 from procguard.process.events import WorkerEnded, WorkerStarted
@@ -126,6 +127,7 @@ class GroupLoop:
         self._checkpoint_search = CheckpointSearch()
         self._save_at = inf
         self._lighthouse_state = LighthouseState(self._state, self._console)
+        self._has_started = False
         self._wait_log = WaitLog()
 
     @property
@@ -172,7 +174,8 @@ class GroupLoop:
                     self._monitor.check(
                         is_round_active=self._machine.phase in (Phase.RUNNING, Phase.FINISHED)
                     )
-                    self._protection.check()
+                    self._observers.notify(lambda observer: observer.polled())
+                    self._console.collect_internal_errors()
                     self._link.report(self._state.round.number, self._hang_detector.last_step)
                     timeout_s = min(
                         self._hang_detector.interval_s,
@@ -223,20 +226,19 @@ class GroupLoop:
             plan, state, self._hang_detector, directory, exchange_values, events, post, self._link, stack
         )
         if not self._link.replica:
-            facts = one_world_collector(plan, self._link, self._rendezvous)
-            facts.awaited = self._monitor.awaited
             stack.callback(self._monitor.reporter.snapshots_closed)
-            stack.callback(facts.close)
+            with parts.STATUS:
+                facts = one_world_collector(plan, self._link, self._rendezvous)
+                facts.awaited = self._monitor.awaited
+                stack.callback(facts.close)
         preparation = Preparation(
             spec, self._logs, directory, self._run_id, self._monitor.hook, self._link, stack
         )
         self._runner = WorkerRunner(plan, state, preparation, events, post, stack)
         self._link.snapshots = self._runner.snapshots
         self._runner.snapshots.on_restart_request = lambda why: post(messages.RestartRequested(why))
-        # Warns if the script saves nothing in ``--checkpoint-dir``.
-        self._protection = ProtectionWatch(
-            plan, state, self._monitor.hook, self._runner.snapshots, self._console
-        )
+        self._observers = group_observers(plan, state, self._monitor, self._runner.snapshots, self._console)
+        stack.callback(self._observers.close)
         is_one_world = not (plan.replicas or self._link.replica)
         if is_one_world:
             self._recovery = Recovery(plan, self._hang_detector, self._runner.snapshots, self._console)
@@ -247,7 +249,7 @@ class GroupLoop:
             if plan.checkpoint_dir and has_default_max_restarts:
                 self._checkpoint_search.start(plan.checkpoint_dir, lambda: post(messages.SearchEnded()))
         if uses_standby(plan):
-            self._runner.use_standby(self._standby, self._preload or (), stack)
+            parts.STANDBY.call(self._runner.use_standby, self._standby, self._preload or (), stack)
         return record
 
     def _begin(self, record: RunRecord | None) -> None:
@@ -256,8 +258,7 @@ class GroupLoop:
         if record and (running := self._runner.adopt(record)):
             self._monitor.begin_round()
             self._monitor.reporter.running()
-            # Adopted workers have named their checkpoint directory to the previous agent, not to this one.
-            self._protection.stop_watching()
+            self._observers.notify(lambda observer: observer.workers_adopted())
             event = messages.Adopted(self._with_decision(record.round), running)
         elif record:
             while not self._inbox.empty():  # discard exit events from the previous agent's workers
@@ -276,6 +277,7 @@ class GroupLoop:
         self._calls.allow_exclusion(self._monitor.investigator.failure_origin, self._hand_over)
         self._step(event)
 
+    @parts.NODE_CHECKS.function()
     def _node_checks(self) -> NodeChecks | None:
         plan = self._plan
         commands = self._user_checks.commands
@@ -310,10 +312,11 @@ class GroupLoop:
         self._calls.end(outcome)
         self._runner.output.end_round()
         self._monitor.reporter.end(has_error_report=outcome.ending in (OutcomeKind.FAILED, OutcomeKind.UNFIT))
-        if outcome.ending is OutcomeKind.SUCCEEDED:
+        has_succeeded = outcome.ending is OutcomeKind.SUCCEEDED
+        if has_succeeded:
             self._runner.snapshots.record_success()
-            self._protection.check_final_step(self._hang_detector.last_step or 0)
-        self._protection.check(has_finished=outcome.ending is OutcomeKind.SUCCEEDED)
+        step = self._hang_detector.last_step or 0
+        self._observers.notify(lambda observer: observer.finished(step, has_succeeded=has_succeeded))
         if isinstance(self._calls.error, (RendezvousTimeout, LighthouseUnreachable)):
             self._console.start_error = outcome.text
         self._monitor.reporter.concluded(outcome, is_interrupted=is_interrupted)
@@ -337,6 +340,7 @@ class GroupLoop:
                 result.return_values[worker.global_rank] = self._runner.preparation.result(worker.local_rank)
         return result
 
+    @parts.CONSOLE.function(otherwise=inf)
     def _log_long_wait(self) -> float:
         """Periodically log what the agent is blocked on. Return the seconds until the next check is due."""
         awaited = self._runner.describe_pending_stop()
@@ -445,8 +449,9 @@ class GroupLoop:
     def _workers_stopped(self, event: messages.WorkersStopped) -> None:
         self._monitor.record_exits()
         if self._machine.state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
-            self._monitor.reporter.failed(self._monitor.investigator.secondary_ranks)
-            self._protection.explain_failure()
+            investigator = self._monitor.investigator
+            self._monitor.reporter.failed(investigator.secondary_ranks, investigator.internal_ranks)
+            self._observers.notify(lambda observer: observer.workers_failed())
         if self._recovery:
             self._recovery.workers_stopped()
         self._step(event)
@@ -506,7 +511,9 @@ class GroupLoop:
 
     def _observe_warm_restart(self, *, may_restart: bool) -> None:
         if warm := self._runner.warm:
-            warm.observe(has_stepped=self._machine.observed.has_stepped, may_restart=may_restart)
+            parts.STANDBY.call(
+                warm.observe, has_stepped=self._machine.observed.has_stepped, may_restart=may_restart
+            )
             self._machine.observed = self._machine.observed._replace(
                 is_on_trial=warm.policy.is_on_trial, warm_difference=warm.facts.difference
             )
@@ -556,7 +563,7 @@ class GroupLoop:
     def _perform(self, effect: messages.Effect) -> None:
         match effect:
             case messages.Join():
-                self._wait_log.reset()
+                parts.CONSOLE.call(self._wait_log.reset)
                 self._save_at = time.monotonic() + SAVE_DELAY_S
                 self._runner.snapshots.stop_requested = False  # it was a drain
                 self._monitor.hook.end_round()
@@ -606,6 +613,9 @@ class GroupLoop:
         self._monitor.reporter.witnessed(answer.failure, [])
 
     def _start(self, round_: Round) -> None:
+        if self._has_started:
+            parts.begin_attempt()
+        self._has_started = True
         if self._recovery:
             self._recovery.workers_starting()
         # The order matters. ``before_round`` needs the old round in ``_state``, which the runner then
@@ -627,7 +637,7 @@ class GroupLoop:
         self._state.record_stop_time(time.time())
         # From the signal alone, a replica's workers could not tell a failure from a requested stop.
         self._link.set_stop_reason(LeaveReason.FAILED if stop.signal is None else LeaveReason.STOPPED)
-        self._wait_log.reset()
+        parts.CONSOLE.call(self._wait_log.reset)
         self._runner.stop(stop, began_at)
 
 

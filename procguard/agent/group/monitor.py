@@ -109,7 +109,7 @@ class WorkerMonitor:
             self._world.begin_round(self._state.round, self._state.group.workers, self._state.hostname)
 
     def check(self, *, is_round_active: bool) -> None:
-        """Poll all detectors, and print their warnings about slow ranks. Call this periodically."""
+        """Poll all detectors. Call this periodically."""
         self.liveness.check(self._state.pids)
         self.hook.repair()
         self.reporter.poll()
@@ -119,6 +119,8 @@ class WorkerMonitor:
                 self._idle_time_exchange.check(self._state.round.number)
             if self._world:
                 self._world.check(self._state.pids)
+
+    def report_stragglers(self) -> None:
         while not self._straggling.empty():
             lines, summary, lost_s = self._straggling.get()
             log_lines(event_line(self._hangs.last_step, line, STRAGGLER_HINT) for line in lines)

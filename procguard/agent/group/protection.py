@@ -71,7 +71,7 @@ def advice(evidence: Evidence, *, auto_prepare: bool) -> str:
 
 
 class ProtectionWatch:
-    """Shows warnings about unsaved state, including the workers' own. Use it only from the agent's thread."""
+    """Shows warnings about unsaved state. Use it only from the agent's thread."""
 
     def __init__(
         self,
@@ -112,8 +112,6 @@ class ProtectionWatch:
 
     def check(self, *, has_finished: bool = False) -> None:
         """Update the warnings. Call this periodically, and at the end."""
-        for topic, text in self._snapshots.warnings.copy().items():
-            self._console.set_warning(topic, text)
         if edited := self._sources.take_warning():
             log_lines([event_line(None, edited)])
             self._console.set_warning("edited sources", edited)

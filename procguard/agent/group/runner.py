@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack, closing, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
 from math import inf
 from signal import SIGINT
 
@@ -20,12 +20,13 @@ from procguard.agent.workers.environment import SIGNALS_VARIABLE
 from procguard.agent.workers.event_lines import EventLines
 from procguard.agent.workers.output import WorkerOutput
 from procguard.agent.workers.preparation import Preparation
-from procguard.agent.workers.processes import Workers
+from procguard.agent.workers.processes import Workers, WorkerStart
 from procguard.agent.workers.results import RoundState
 from procguard.agent.workers.run_record import RunRecord
 from procguard.agent.workers.standby import Standby
 from procguard.agent.workers.warm_restarts import WarmRestarts
 from procguard.client.rendezvous.rounds import Round
+from procguard.containment.parts import STANDBY
 from procguard.errors import NodeUnfit, UsageError
 from procguard.process.exits import Stop, StopReason
 from procguard.snapshots.keeper import SnapshotKeeper
@@ -150,8 +151,7 @@ class WorkerRunner:
         try:
             starts = self.preparation.prepare_workers(self._state.round, workers, files, variables)
             decision = self._state.round.decision or Decision()
-            with self.warm.starting(starts, decision) if self.warm else nullcontext() as forker:
-                self.workers.start(starts, forker)
+            self._start_processes(starts, decision)
             self.snapshots.measure_memory(lambda: list(self._state.pids.values()))
             self.output.show(workers, files)
         except UsageError as error:
@@ -159,6 +159,18 @@ class WorkerRunner:
         # The log directory was writable earlier, so a failure to open the logs suggests a faulty node.
         except (NodeUnfit, OSError) as error:
             self._post(messages.NotStarted(str(error), messages.OutcomeKind.NO_RESOURCES))
+
+    def _start_processes(self, starts: Sequence[WorkerStart], decision: Decision) -> None:
+        """Fork the workers from the standby, or start them cold if it has an error."""
+        forking = ExitStack()
+        forker = None
+        if self.warm:
+            with STANDBY:
+                forker = forking.enter_context(self.warm.starting(starts, decision))
+        try:
+            self.workers.start(starts, forker)
+        finally:
+            STANDBY.call(forking.close)
 
     def stop(self, stop: messages.StopWorkers, began_at: float) -> None:
         """Signal the workers, and post ``WorkersStopped`` once they exit. ``began_at`` is Unix time."""

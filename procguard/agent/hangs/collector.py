@@ -25,6 +25,7 @@ from procguard.agent.hangs.wording import describe_stall
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.workers.hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
+from procguard.containment.parts import DIAGNOSIS
 from procguard.system.text import abridge
 from procguard.wire.rendezvous_messages import FailureOrigin
 
@@ -80,9 +81,16 @@ class Collector:
         """This node's global ranks that have only lost their connection to a peer."""
         return {state.rank for state in self._states.values() if state.lost_peer}
 
+    @property
+    def internal_ranks(self) -> set[int]:
+        """This node's global ranks that have failed in ProcGuard's own code."""
+        return {state.rank for state in self._states.values() if state.internal_error}
+
+    @DIAGNOSIS.function()
     def publish_states(self) -> None:
         self._exchange()
 
+    @DIAGNOSIS.function(otherwise={})
     def capture(self, pids: Mapping[int, int], *, dump_busy_stacks: bool) -> dict[int, RankState]:
         """Query the running workers during a stall, and return all states by local rank.
 
@@ -100,6 +108,7 @@ class Collector:
                 self._is_progress_overdue = True
         return states
 
+    @DIAGNOSIS.function(otherwise=False)
     def discard_captured(self) -> bool:
         """Discard the captured states once progress resumes. Return whether there were any."""
         with self._lock:
@@ -109,6 +118,7 @@ class Collector:
             self._is_progress_overdue = False
             return True
 
+    @DIAGNOSIS.function()
     def capture_before_stop(self, pids: Mapping[int, int], *, is_stalled: bool) -> None:
         """Query the workers one last time before they are terminated.
 
@@ -126,6 +136,7 @@ class Collector:
                 **{rank: state for rank, state in fresh.items() if state != self._empty_states[rank]},
             }
 
+    @DIAGNOSIS.function()
     def record_exits(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
         """Record how the workers exited. Both arguments use local ranks."""
         states = {}
@@ -149,6 +160,7 @@ class Collector:
             self._is_stopping = True
             self._is_final = True
 
+    @DIAGNOSIS.function(otherwise=Diagnosis())
     def diagnose(
         self, *, wait: bool = True, should_stop_waiting: Callable[[], bool] = lambda: False
     ) -> Diagnosis:
@@ -183,6 +195,7 @@ class Collector:
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found
         )
 
+    @DIAGNOSIS.function()
     def failure_origin(self) -> FailureOrigin | None:
         """Return the node on which the round's failure began, or None if that is unknown.
 

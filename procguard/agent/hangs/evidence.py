@@ -142,6 +142,7 @@ class RankState(msgspec.Struct, frozen=True):
         has_left: It has left its process groups with ``destroy_process_group()``, but may still be running.
         by_watchdog: A background thread, such as a watchdog, exited the process while its collectives were
             stalled.
+        internal_error: The type and the place of ``error``, if that is a bug in ProcGuard.
     """
 
     rank: int
@@ -162,6 +163,7 @@ class RankState(msgspec.Struct, frozen=True):
     is_exiting: bool = False
     has_left: bool = False
     by_watchdog: bool = False
+    internal_error: str = ""
 
     @property
     def lost_peer(self) -> bool:

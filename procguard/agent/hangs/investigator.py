@@ -27,6 +27,7 @@ from procguard.agent.hangs.wording import grouped_stacks
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.workers.hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
+from procguard.containment.parts import DIAGNOSIS, HANG_DETECTION
 from procguard.system.logs import once_per_console
 from procguard.system.threads import JobThread
 from procguard.wire.rendezvous_messages import CancelKind, FailureOrigin
@@ -46,6 +47,7 @@ class Stall(NamedTuple):
     deadlock: Deadlock | None = None
 
 
+@DIAGNOSIS.methods
 class Investigator:
     """Collects and logs the diagnosis of each round. Use it only from the agent's thread.
 
@@ -57,6 +59,10 @@ class Investigator:
         record: Writes an entry to the event log, given its name and fields.
     """
 
+    previous_summary = ""
+    """The cause of the previous round's failure, once it is known."""
+
+    @HANG_DETECTION.function(even_if_off=True)
     def __init__(
         self,
         hook: WorkerHook,
@@ -77,12 +83,11 @@ class Investigator:
         self._stall_diagnosis: Future[None] | None = None
         self._previous_cause: Future[None] | None = None
         self._was_unexplained = False
-        self.previous_summary = ""
-        """The cause of the previous round's failure, once it is known."""
         self._sampling: Future[None] | None = None
         self._thread = JobThread("procguard-diagnosis")
         self._is_closed = False
 
+    @HANG_DETECTION.function(even_if_off=True)
     def begin_round(self, round_: Round, workers: Sequence[Worker]) -> None:
         """Start collecting evidence for a new round. If the previous round failed, log the cause."""
         previous = self._collector
@@ -91,11 +96,11 @@ class Investigator:
         # A higher restart count means that the previous round failed, possibly only on another node.
         if previous and (self._has_failed or round_.restart_count > previous.round.restart_count):
             self._previous_cause = self._thread.submit(lambda: self._log_cause(previous))
-            self._previous_cause.add_done_callback(Future.result)
         self._collector = Collector(self._hook, self._exchange_values, round_, workers, self._host)
         self._has_failed = False
         self._thread.call(self._collector.publish_states)
 
+    @HANG_DETECTION.function()
     def check(self, pids: Mapping[int, int]) -> None:
         """Check for a stall. Call it regularly while the round is active."""
         collector = self._collector
@@ -112,10 +117,8 @@ class Investigator:
             self._thread.call(collector.publish_states)
         if alert:
             self._stall_diagnosis = self._thread.submit(partial(self._diagnose_stall, collector, alert, pids))
-            self._stall_diagnosis.add_done_callback(Future.result)  # logs any exception from _diagnose_stall
         elif wants_sample:
             self._sampling = self._thread.submit(partial(self._sample, pids))
-            self._sampling.add_done_callback(Future.result)
 
     def record_broken_links(self, diagnosis: Diagnosis) -> None:
         """Make this the round's diagnosis on all nodes."""
@@ -141,10 +144,18 @@ class Investigator:
             self._thread.call(self._collector.publish_states)
 
     @property
+    @DIAGNOSIS.function(otherwise=frozenset())
     def secondary_ranks(self) -> set[int]:
         """This node's ranks that have only lost their connection to a peer. Valid after ``record_exits``."""
         return self._collector.secondary_ranks if self._collector else set()
 
+    @property
+    @DIAGNOSIS.function(otherwise=frozenset())
+    def internal_ranks(self) -> set[int]:
+        """This node's ranks that have failed in ProcGuard's own code. Valid after ``record_exits``."""
+        return self._collector.internal_ranks if self._collector else set()
+
+    @DIAGNOSIS.function(otherwise=False)
     def lacks_culprit(self) -> bool:
         """Return whether neither of the last two rounds blames a rank. Thread-safe between rounds.
 
@@ -162,6 +173,7 @@ class Investigator:
         """Return where the last round's failure began, if that is known yet. Thread-safe between rounds."""
         return self._collector.failure_origin() if self._collector and self._has_failed else None
 
+    @DIAGNOSIS.function(otherwise=Diagnosis())
     def conclude(self, *, wait: bool) -> Diagnosis:
         """Diagnose the last round. With ``wait``, give the other nodes time to send their final evidence."""
         if self._collector is None:
@@ -173,6 +185,7 @@ class Investigator:
         self._is_closed = True
         self._thread.close(CLOSE_TIMEOUT_S)
 
+    @HANG_DETECTION.function()
     def _sample(self, pids: Mapping[int, int]) -> None:
         with self._hangs as detector:
             is_on_trial = detector.is_on_trial
@@ -183,6 +196,7 @@ class Investigator:
         with self._hangs as detector:
             detector.on_positions(found)
 
+    @HANG_DETECTION.function()
     def _diagnose_stall(self, collector: Collector, alert: ProgressAlert, pids: Mapping[int, int]) -> None:
         will_restart = not (alert.is_early or alert.no_restart_reason)
         # The signal for a stack dump can crash a busy worker, so risk that only if a restart follows anyway.
@@ -204,6 +218,7 @@ class Investigator:
         if alert.expects_progress or has_progress_timeout or is_waiting:
             self._warn(alert, diagnosis)
 
+    @DIAGNOSIS.function()
     def _post_stacks(self, states: Mapping[int, RankState], pids: Mapping[int, int]) -> None:
         """Have the agent save the stacks now, before any node's timeout kills its workers."""
         for local_rank, pid in pids.items():
@@ -211,6 +226,7 @@ class Investigator:
             stacks = f"{grouped_stacks([states[local_rank]])}\n\n{threads}".lstrip()
             self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
 
+    @DIAGNOSIS.function(even_if_off=True)
     def _warn(self, alert: ProgressAlert, diagnosis: Diagnosis) -> None:
         cause = f": {diagnosis.summary}" if diagnosis.summary else ""
         plan = f"Not restarting, because {alert.no_restart_reason}"
@@ -229,6 +245,7 @@ class Investigator:
         _log.warning("%s", f"{text}\n{diagnosis.details}".rstrip())
         self._record_unless_crash(diagnosis)
 
+    @DIAGNOSIS.function()
     def _log_cause(self, collector: Collector) -> None:
         diagnosis = collector.diagnose(should_stop_waiting=lambda: self._is_closed)
         if diagnosis.summary:

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from procguard.agent.hangs.detector import HangDetector
 from procguard.agent.hangs.timers import StuckWorkers, Timer, Timers
+from procguard.containment.parts import DIAGNOSIS
 from procguard.errors import ProtocolError, StateError, UsageError
 from procguard.process.health.events import Reported
 from procguard.process.health.notify_socket import NotifySocket, socket_path
@@ -232,6 +233,7 @@ class Liveness:
                 _log.warning("%s: %s", self._pipe, error)
 
 
+@DIAGNOSIS.function(otherwise="")
 def stacks_of(pid: int, *, may_use_console: bool = True) -> str:
     """Return a stack dump from py-spy or faulthandler, falling back to the thread states in ``/proc``."""
     with suppress(OSError):  # faulthandler writes to the process's stderr

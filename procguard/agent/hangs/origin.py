@@ -25,6 +25,8 @@ def find_origin(round_: Round, states: Sequence[RankState], *, is_stalled: bool)
         return None
     found = diagnose(states, len(nodes), is_stalled=is_stalled)
     culprits = set(found.culprits)
+    if any(by_rank[rank].internal_error for rank in culprits):  # a bug in ProcGuard is no fault of its node
+        return None
     if found.is_failure:  # the diagnosis names only the first of the ranks that fail in the same way
         symptom = _symptom(by_rank[found.culprits[0]])
         culprits |= {state.rank for state in states if _symptom(state) == symptom}

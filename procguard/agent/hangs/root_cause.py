@@ -56,7 +56,8 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
     states = _infer_communication_errors({state.rank: state for state in ordered}, world_size)
     found = _find_cause(states, world_size, is_stalled)
     # A lost node sends no report and may be the real cause, so name hosts only if all ranks have reported.
-    hosts = {states[rank].host for rank in found.culprits} if len(states) == world_size else ()
+    culprits = found.culprits if len(states) == world_size else ()
+    hosts = {states[rank].host for rank in culprits if not states[rank].internal_error}
     return replace(found, hosts=tuple(sorted(hosts)))
 
 
@@ -149,6 +150,9 @@ def _blame_first_failure(failed: Sequence[RankState]) -> Diagnosis:
         failed, key=lambda state: state.cause.at if state.cause and not state.error else state.failed_at
     )
     details = first.traceback.rstrip()
+    if first.internal_error:
+        summary = f"ProcGuard had an internal error on rank {first.rank} ({first.internal_error})"
+        return Diagnosis(summary, (first.rank,), details, is_failure=True)
     if first.error:
         what = describe_error(first.error, first.stack)
     elif first.cause:

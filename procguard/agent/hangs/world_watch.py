@@ -34,6 +34,7 @@ from procguard.agent.hangs.wording import activity
 from procguard.agent.spec import Worker
 from procguard.agent.workers.hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
+from procguard.containment.parts import DEADLOCKS, STRAGGLERS
 from procguard.report.facts import Awaited
 from procguard.system.decoding import resolved
 from procguard.system.threads import JobThread, map_concurrently
@@ -157,6 +158,7 @@ class _RoundWatch:
         self._notes[own.node] = own
 
 
+@DEADLOCKS.methods
 class WorldWatch:
     """Watches a job for deadlocks and stragglers, on a thread of its own.
 
@@ -182,12 +184,14 @@ class WorldWatch:
         self._running: Future[None] | None = None
         self._next_at = 0.0
 
+    @DEADLOCKS.function(even_if_off=True)
     def begin_round(self, round_: Round, workers: Sequence[Worker], host: str) -> None:
         self._end_round()
-        self._thread.call(self._stragglers.begin_round)
+        self._thread.call(partial(STRAGGLERS.call, self._stragglers.begin_round))
         empty_states = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}
         self._watch = _RoundWatch(self._hook, self._exchange_values, round_, empty_states)
 
+    @DEADLOCKS.function(even_if_off=True)
     def check(self, pids: Mapping[int, int]) -> None:
         """Call this regularly while the round is active."""
         watch = self._watch
@@ -200,7 +204,6 @@ class WorldWatch:
         period_s = max(PERIOD_PER_QUIET_S * status.quiet_s, PERIOD_S_PER_NODE * len(watch.round.nodes))
         self._next_at = now + min(PERIOD_S_MAX, period_s)
         self._running = self._thread.submit(partial(self._run, watch, pids, status))
-        self._running.add_done_callback(Future.result)  # logs any exception
 
     def awaited(self) -> Awaited | None:
         """Return the rank that the others are waiting for. Thread-safe."""
@@ -214,14 +217,23 @@ class WorldWatch:
         if self._watch is not None:
             self._thread.call(self._watch.links.close)
 
+    @DEADLOCKS.function(even_if_off=True)
     def _run(self, watch: _RoundWatch, pids: Mapping[int, int], status: WorldStatus) -> None:
         if status.quiet_s >= deadlocks.quiet_limit_s(status.step_s):
-            quiet_since = time.time() - status.quiet_s
-            if deadlock := watch.look_for_deadlock(pids, status.step_s):
-                self._report(watch.round, deadlock, status)
-            watch.find_awaited(quiet_since)
-            return
-        watch.withdraw_sample()
+            self._look_for_deadlock(watch, pids, status)
+        else:
+            watch.withdraw_sample()
+            self._look_for_stragglers(watch, status)
+
+    @DEADLOCKS.function()
+    def _look_for_deadlock(self, watch: _RoundWatch, pids: Mapping[int, int], status: WorldStatus) -> None:
+        quiet_since = time.time() - status.quiet_s
+        if deadlock := watch.look_for_deadlock(pids, status.step_s):
+            self._report(watch.round, deadlock, status)
+        watch.find_awaited(quiet_since)
+
+    @STRAGGLERS.function()
+    def _look_for_stragglers(self, watch: _RoundWatch, status: WorldStatus) -> None:
         if status.step is not None and (window := watch.end_window(status.step)):
             lines = self._stragglers.observe(*window, time.monotonic())
             self._on_straggling(Straggling(lines, self._stragglers.summary, self._stragglers.lost_s))

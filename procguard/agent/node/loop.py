@@ -118,6 +118,7 @@ class NodeLoop:
                         return self._finish(effect)
                     self._perform(effect)
                 self._group_console.poll(is_stopping=self._is_stopping or self._machine.outcome.is_final)
+                self._console.collect_internal_errors()
                 self._update_links()
                 self._check_join_timeout(reporter)
                 with suppress(Empty):

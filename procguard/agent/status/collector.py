@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from functools import cache
+from functools import cache, partial
 from math import inf
 from signal import SIGTERM
 from uuid import uuid4
@@ -30,6 +30,7 @@ from procguard.agent.status.members import Hosts, awaited_rank, nodes_and_spares
 from procguard.agent.status.stop_listener import StopListener, log_stop_request
 from procguard.client.rendezvous.connect import JOB_PREFIX
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
+from procguard.containment.parts import STATUS
 from procguard.errors import UsageError
 from procguard.report.facts import NODES_MAX, Awaited, Saved
 from procguard.report.recorder import Recorder
@@ -53,6 +54,7 @@ LIGHTHOUSE_S_PER_RANK = 0.01
 CLOSE_TIMEOUT_S = 3.0
 
 
+@STATUS.methods
 class FactCollector:
     """Polls for facts and passes them to the recorder, until it is closed.
 
@@ -79,13 +81,16 @@ class FactCollector:
         self._closing = threading.Event()
         recorder.set_facts(script=script_name(plan), mode="replicas" if plan.replicas else "one_world")
         self._threads = [
-            start_thread("procguard-facts", watch) for watch in (self._watch_node, self._watch_storage)
+            start_thread("procguard-facts", STATUS.keep_running, watch, self._closing)
+            for watch in (self._watch_node, self._watch_storage)
         ]
 
     def follow(self, connect: Callable[[], MemberTransport], job_id: str) -> None:
         """Take the facts about the other nodes from a lighthouse."""
-        self._threads.append(start_thread("procguard-facts", self._watch_lighthouse, connect, job_id))
+        watch = partial(self._watch_lighthouse, connect, job_id)
+        self._threads.append(start_thread("procguard-facts", STATUS.keep_running, watch, self._closing))
 
+    @STATUS.function(even_if_off=True)
     def accept_stop_requests(self, stop: Callable[[], object]) -> None:
         """Watch the checkpoint directory for an operator's request to stop the job.
 

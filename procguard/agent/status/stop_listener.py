@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from procguard.admin.stop_requests import read_request
+from procguard.containment.parts import STATUS
 from procguard.errors import UsageError
 from procguard.report.store import RETRY_S
 from procguard.snapshots.storage.locations import locate, storage_at
@@ -48,7 +49,10 @@ class StopListener:
     def _listen(self) -> None:
         while not self._closed.wait(POLL_S):
             if directory := self._directory():
-                with suppress(OSError, ValueError, UsageError):  # the recorder warns about the storage
+                with (
+                    STATUS,
+                    suppress(OSError, ValueError, UsageError),
+                ):  # the recorder warns about the storage
                     self._poll(directory)
 
     def _poll(self, directory: str) -> None:

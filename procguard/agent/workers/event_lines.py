@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from procguard.agent.spec import Worker
+from procguard.containment.parts import REPORT
 
 FILE_NAME = "events.jsonl"
 STATUS_PREFIX = "torchelastic.worker.status."
@@ -36,10 +37,12 @@ class EventLines:
                 self._file_fd = os.open(directory / FILE_NAME, flags, 0o644)
                 self._fds.append(self._file_fd)
 
+    @REPORT.function(even_if_off=True)
     def begin_round(self, **fields: Any) -> None:
         """Add ``fields`` to all later events. Called whenever the workers are started or restarted."""
         self._common = {**self._common, **fields}
 
+    @REPORT.function(even_if_off=True)
     def status(self, state: str, worker: Worker | None = None, **fields: Any) -> None:
         """Record a state change of one worker or of the whole group."""
         if worker is not None:
@@ -56,6 +59,7 @@ class EventLines:
         finally:
             self.status(state, duration_ms=round((time.monotonic() - began_at) * 1000, 3))
 
+    @REPORT.function(even_if_off=True)
     def write(self, name: str, source: str = "AGENT", **fields: Any) -> None:
         metadata = {**self._common, "total_run_time": round(time.monotonic() - self._began_at, 3), **fields}
         line = {"name": name, "source": source, "timestamp": int(time.time() * 1000), "metadata": metadata}
@@ -63,6 +67,7 @@ class EventLines:
             with suppress(OSError):
                 os.write(fd, json.dumps(line).encode() + b"\n")
 
+    @REPORT.function(even_if_off=True)
     def close(self) -> None:
         if self._file_fd is not None:
             os.close(self._file_fd)

@@ -31,6 +31,7 @@ from procguard.agent.workers.processes import WorkerStart
 from procguard.agent.workers.shared_imports import SharedImports, position_of
 from procguard.agent.workers.standby_process import PLACEHOLDER_TOKEN, StandbyProcess
 from procguard.agent.workers.warm_policy import Duty
+from procguard.containment.parts import STANDBY
 from procguard.process.spawn import Forker, MainProcess, environment_of
 from procguard.system.threads import start_thread
 
@@ -117,7 +118,7 @@ class Standby:
         self._closed = threading.Event()
         # The kernel kills the standby when its parent thread exits, so standbys are only spawned from this
         # long-lived thread.
-        self._thread = start_thread("procguard-standby", self._run)
+        self._thread = start_thread("procguard-standby", STANDBY.keep_running, self._run, self._closed)
 
     def attach(
         self, hook: WorkerHook, record_event: Callable[..., None], environment: Mapping[str, str]
@@ -156,12 +157,14 @@ class Standby:
             if has_lock:
                 self._lock.release()
 
+    @STANDBY.function()
     def fork_store(self, start: WorkerStart, fds: Sequence[int]) -> MainProcess | None:
         """While the workers are starting, fork a process that runs ``hook.store_program``."""
         environment = environment_of(self._environment, {}, start.environment, PLACEHOLDER_TOKEN)
         environment[hook.VARIABLE] = json.dumps({"path": STARTUP_DIRECTORY, "is_store": True})
         return self._fork(False, start.command, environment, fds)
 
+    @STANDBY.function()
     def close(self) -> None:
         self._closed.set()
         while self._thread.is_alive():
@@ -172,6 +175,7 @@ class Standby:
         if self._shared:
             self._shared.close()
 
+    @STANDBY.function()
     def _fork(
         self, is_trial: bool, command: Sequence[str], environment: Mapping[str, str], fds: Sequence[int]
     ) -> MainProcess | None:
@@ -192,6 +196,7 @@ class Standby:
     def _warn(self, text: str) -> None:
         _log.log(self._level, "--warm-restart: %s", text)
 
+    @STANDBY.function()
     def _log_cold_start(self, reason: str) -> None:
         self._warn(f"starting cold, because {reason}")
         self._record_event("cold start", reason=reason)
@@ -205,6 +210,10 @@ class Standby:
 
     def _run(self) -> None:
         """Poll the workers until their imports have settled, and preload those. Repeat after a change."""
+        if self._process is not None:  # an internal error has interrupted the last run, perhaps mid-request
+            with self._lock:
+                self._discard("ProcGuard had an internal error")
+        self._needs_preload = self._plan is not None
         counts = _ImportCounts()
         while not self._closed.wait(POLL_S):
             if starts := self._starts:

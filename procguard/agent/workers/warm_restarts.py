@@ -17,6 +17,7 @@ from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.processes import WorkerStart
 from procguard.agent.workers.standby import Standby
 from procguard.agent.workers.warm_policy import Facts, WarmPolicy
+from procguard.containment.parts import STANDBY
 from procguard.process.spawn import Forker, MainProcess
 from procguard.snapshots.memory import spare_bytes
 from procguard.snapshots.server.core import SnapshotServer
@@ -77,7 +78,7 @@ class WarmRestarts:
         This cannot happen earlier, in ``starting``: the launcher can adopt a forked process only once it has
         begun to start workers.
         """
-        self._hook.prepare_store(partial(self._standby.fork_store, first))
+        STANDBY.call(self._hook.prepare_store, partial(self._standby.fork_store, first))
         return forker(*worker)
 
 

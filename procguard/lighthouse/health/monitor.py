@@ -200,7 +200,8 @@ class HealthMonitor:
             for participant in quorum.participants
         )
         health.progress.on_quorum_formed(step, len(quorum.participants), now, after_failure=has_failed)
-        add_quorum(job, quorum, has_failed, now)
+        with self._outbox.observing:
+            add_quorum(job, quorum, has_failed, now)
         incumbents = set(job.last_quorum.members if job.last_quorum else ())
         for member in [job.members[participant.replica_id] for participant in quorum.participants]:
             if (member.replica_id, member.incarnation) not in incumbents:
@@ -245,10 +246,12 @@ class HealthMonitor:
         for job in jobs:
             members = quorum_members(job)
             job.health.progress.configured_size = configured_size(job)
-            mark_outliers(job, members, self._options, now)
+            with self._outbox.observing:
+                mark_outliers(job, members, self._options, now)
             self._quarantines.check(job, now)
             self._data_path.check(job, members, now)
-            self._record_assessment(job, assess(job, now), now)
+            with self._outbox.observing:
+                self._record_assessment(job, assess(job, now), now)
             evict_hung(job, members, self._members, now)
 
     def refresh_stragglers(self, job: Job, now: float) -> None:

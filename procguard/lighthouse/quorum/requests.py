@@ -159,7 +159,8 @@ class QuorumRequests:
     ) -> None:
         self._timers.start(Timer.REQUEST, member, now, request.ttl_s)
         if is_new:
-            job.incidents.record_request(request.participant, last_answer, now)
+            with self._outbox.observing:
+                job.incidents.record_request(request.participant, last_answer, now)
 
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
         """Cancel a member's quorum request, and acknowledge it so that the member can leave the job."""
@@ -443,7 +444,8 @@ class QuorumRequests:
         for name in names:
             self._timers.stop(Timer.REQUEST, job.members[name])
         job.shrink_only = any(participant.shrink_only for participant in quorum.participants)
-        job.incidents.record_quorum(quorum, now)
+        with self._outbox.observing:
+            job.incidents.record_quorum(quorum, now)
         if is_new:
             size = "1 replica" if len(names) == 1 else f"{len(names)} replicas"
             text = f"Quorum {quorum.quorum_id} of job {job.job_id}: {size} ({join_names(names)})"
@@ -451,7 +453,8 @@ class QuorumRequests:
         divergence = divergence_among(quorum.participants)
         if divergence is not None and divergence != job.divergence:
             self._report_divergence(job, divergence, now)
-            add_divergence(job, quorum, divergence, now)
+            with self._outbox.observing:
+                add_divergence(job, quorum, divergence, now)
 
     def _report_divergence(self, job: Job, divergence: Divergence, now: float) -> None:
         job.divergence = divergence

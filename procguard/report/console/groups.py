@@ -13,6 +13,7 @@ import time
 from collections import deque
 from collections.abc import Collection
 
+from procguard.containment.parts import CONSOLE
 from procguard.report.accounting import awaits_origin
 from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Log, Started, Topic
 from procguard.report.console.launch import LaunchConsole, log_lines
@@ -27,6 +28,7 @@ _log = logging.getLogger(__name__)
 DIVERGED = "Replicas diverged during training"
 
 
+@CONSOLE.methods
 class GroupConsole:
     """Logs what happens to a job's replicas. ``replicas`` names those on this node."""
 

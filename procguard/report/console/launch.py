@@ -19,12 +19,15 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Literal
 
+from procguard.containment import error_log
+from procguard.containment.parts import CONSOLE, REPORT
 from procguard.exit_codes import DONE
 from procguard.process.stop_signals import signal_as_sent
 from procguard.report.builder import described
 from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Lost, Raised, Started, Stepped
 from procguard.report.console.wording import LEFT, Errors, Line, counted, last_line, leaving_line, sentences
 from procguard.report.console.workers import WorkerLines
+from procguard.report.corrections import INTERNAL_ERROR_TOPIC
 from procguard.report.live.settings import Contact
 from procguard.report.record import Outcome
 from procguard.report.recorder import Recorder, Summary
@@ -33,7 +36,10 @@ from procguard.wire.feed_messages import EventCause, EventKind
 
 _log = logging.getLogger(__name__)
 
+ERRORS_SHOWN_MAX = 3
 
+
+@CONSOLE.function(even_if_off=True)
 def log_lines(lines: Iterable[Line]) -> None:
     for line in lines:
         _log.log(logging.ERROR if line.is_error else logging.WARNING, "%s", line.text)
@@ -84,6 +90,7 @@ class LaunchConsole:
         self.closing_remarks: list[str] = []
 
         self._warnings: dict[str, str] = {}
+        self._has_shared_error = False
         self._is_command = is_command
         self._relay = relay
         self._opening_remarks: list[str] = []
@@ -95,6 +102,7 @@ class LaunchConsole:
         """Whether the first line has been logged."""
         return self._opened_at is not None
 
+    @CONSOLE.function(even_if_off=True)
     def remark(self, text: str) -> None:
         """Add a sentence to the first line, or log it if no first line will follow."""
         if self._is_command and self._opened_at is None:
@@ -102,6 +110,7 @@ class LaunchConsole:
         else:
             _log.warning("%s", text)
 
+    @REPORT.function(even_if_off=True)
     def set_warning(self, topic: str, text: str) -> None:
         """Keep ``text`` for the last line and the report. An empty text withdraws that of ``topic``."""
         if text != self._warnings.get(topic, ""):
@@ -109,6 +118,18 @@ class LaunchConsole:
             if self.recorder is not None:
                 self.recorder.set_warning(topic, text)
 
+    @REPORT.function(even_if_off=True)
+    def collect_internal_errors(self) -> None:
+        """Add the errors of this launcher and its workers to the last line, the report and the alerts."""
+        if self._relay or not (text := " ".join(list(error_log.lines_by_part().values())[:ERRORS_SHOWN_MAX])):
+            return
+        self._warnings[INTERNAL_ERROR_TOPIC] = text
+        if self.recorder is not None:
+            self.recorder.set_warning(INTERNAL_ERROR_TOPIC, text)
+            if self.has_peers and not self._has_shared_error:
+                self._has_shared_error = self.recorder.share_error(text)
+
+    @CONSOLE.function(even_if_off=True)
     def open(self, text: str, command: str = "") -> None:
         """Log the first line, once. It ends with ``command``, so that the user can copy it."""
         if self._is_command and self._opened_at is None:
@@ -116,6 +137,7 @@ class LaunchConsole:
             hint = f" Inspect the job with: {command}" if command else ""
             _log.warning("%s%s", sentences(text, *self._opening_remarks), hint)
 
+    @REPORT.function(even_if_off=True)
     def add(self, event: GroupEvent | None) -> None:
         """Record and log a group's event. Pass None periodically."""
         if self._relay:
@@ -129,8 +151,13 @@ class LaunchConsole:
             self.idle_s = event.idle_s if isinstance(event, Stepped) else 0.0
         if self.recorder is not None:
             _record(self.recorder, event)
+        self._log_event(event)
+
+    @CONSOLE.function()
+    def _log_event(self, event: GroupEvent | None) -> None:
         log_lines(self._lines.step(event, time.monotonic(), self.recorder.lost_s() if self.recorder else 0.0))
 
+    @CONSOLE.function()
     def flush(self, *, has_error_report: bool) -> None:
         """Log the line that waits for a diagnosis, unless the final error report describes that failure."""
         if has_error_report:
@@ -147,14 +174,17 @@ class LaunchConsole:
                 cause = f"left after receiving {name}"
                 self.recorder.witnessed("departure", [socket.gethostname()], cause, has_peers=self.has_peers)
 
+    @CONSOLE.function(even_if_off=True)
     def excuse_termination(self) -> None:
         """Call this on a stop signal, which a scheduler may have sent to the workers a moment earlier."""
         self._lines.discard_termination()
         if self.recorder is not None:
             self.recorder.terminated("", [socket.gethostname()], "stopped on request", is_failure=False)
 
+    @REPORT.function(even_if_off=True)
     def finish_report(self, exit_code: int) -> None:
         """Write the report. Call this while the lighthouse is still running."""
+        self.collect_internal_errors()
         recorder, self.recorder = self.recorder, None
         if recorder is not None:
             if self.has_left and self.is_stopped:
@@ -169,13 +199,18 @@ class LaunchConsole:
 
     def close(self, exit_code: int) -> None:
         """Log the last line, if there was a first one."""
-        self.on_report_finished(self.recorder, self._outcome(exit_code))
-        if self._opened_at is None:
+        with CONSOLE:
+            self.collect_internal_errors()
+            self.on_report_finished(self.recorder, self._outcome(exit_code))
+            if self._opened_at is not None:
+                self._log_last_line(exit_code, time.monotonic() - self._opened_at)
             return
+        _log.warning("Exiting with code %d. %s", exit_code, " ".join(error_log.lines_by_part().values()))
+
+    def _log_last_line(self, exit_code: int, duration_s: float) -> None:
         summary = self._summary
         outcome = self._outcome(exit_code)
         step = summary.step if summary else self.step
-        duration_s = time.monotonic() - self._opened_at
         remarks = self._general_remarks(exit_code)
         has_left = self.has_left and outcome != "finished"
         # A node that leaves does not know how the job ends, and prints no figures. A stopped writer prints
@@ -195,13 +230,19 @@ class LaunchConsole:
         if summary and summary.steps_regained:
             remarks.append(f"Returning replicas restored {counted(summary.steps_regained, 'lost step')}")
         verb = LEFT if has_left else outcome.capitalize()
-        log_lines([last_line(verb, step, duration_s, failures, goodput, report, *remarks)])
+        if REPORT.has_ever_failed or not REPORT.is_on:  # the record may lack failures and steps
+            line = last_line(verb, max(step, self.step), duration_s, None, None, report, *remarks)
+        else:
+            line = last_line(verb, step, duration_s, failures, goodput, report, *remarks)
+        _log.log(logging.ERROR if line.is_error else logging.WARNING, "%s", line.text)
 
     def _general_remarks(self, exit_code: int) -> list[str]:
         exit_remark = f"Exit code {exit_code}" if self._outcome(exit_code) == "failed" else ""
         # The record's warnings take precedence. This node's own are incomplete if it began as a spare, and
         # outdated if it was excluded from training.
         warnings = self._warnings | dict(self._summary.warnings if self._summary else ())
+        if own_errors := self._warnings.get(INTERNAL_ERROR_TOPIC):  # some may have followed the last write
+            warnings[INTERNAL_ERROR_TOPIC] = own_errors
         return [*self.closing_remarks, exit_remark, *(warnings[topic] for topic in sorted(warnings))]
 
     def _unsaved_remark(self, outcome: Outcome, *, has_left: bool) -> str:
@@ -225,6 +266,7 @@ class LaunchConsole:
         return "stopped" if self.is_stopped else "failed"
 
 
+@REPORT.function()
 def _record(recorder: Recorder, event: GroupEvent | None) -> None:
     """Pass an event of a job without replicas to the record, in which that job is the replica "".
 

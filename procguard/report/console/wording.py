@@ -54,18 +54,24 @@ def event_line(step: int | None, *parts: str, details: str = "") -> Line:
 
 
 def last_line(
-    verb: str, step: int, duration_s: float, failures: int, goodput: float | None, report: str, *remarks: str
+    verb: str,
+    step: int,
+    duration_s: float,
+    failures: int | None,
+    goodput: float | None,
+    report: str,
+    *remarks: str,
 ) -> Line:
     """Return the line that sums up a launch.
 
-    ``verb`` is "Finished", "Stopped", "Failed" or ``LEFT``.
+    ``verb`` is "Finished", "Stopped", "Failed" or ``LEFT``. ``failures`` is None if the count is unknown.
     """
     where = f" at step {step}" if step else ""
     head = f"{verb}{where} {'in' if verb == 'Finished' else 'after'} {format_duration(duration_s)}"
     figures = []
     if failures:
         figures.append(counted(failures, "failure"))
-    elif verb != "Failed":
+    elif failures is not None and verb != "Failed":
         figures.append("No failures")
     if goodput is not None and step:
         figures.append(f"{format_goodput(goodput)} goodput")

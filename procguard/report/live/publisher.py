@@ -15,11 +15,11 @@ At the end, the console calls ``finish``, and the thread has the alert ``END`` p
 
 from __future__ import annotations
 
-import logging
 import socket
 import threading
 import time
 
+from procguard.containment.parts import ALERTS
 from procguard.lighthouse.incidents.feed import WRITER_SILENT_S
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.live.account import account_of
@@ -44,8 +44,6 @@ from procguard.wire.account_messages import (
     Standing,
 )
 
-_log = logging.getLogger(__name__)
-
 INTERVAL_S = 0.5
 LAST_INTERVAL_S = 0.1
 OTHERS_LEAVE_S = 1.5
@@ -54,6 +52,7 @@ END_WAIT_S = WRITER_SILENT_S + 2.0
 """How long the other nodes wait for the reporter to post the end, in case it was lost just before."""
 
 
+@ALERTS.methods
 class Publisher:
     """Follows ``console.recorder`` and ``console.lighthouse``, which the launcher sets as it joins its job.
 
@@ -76,24 +75,26 @@ class Publisher:
 
     # --- while the job runs
 
+    @ALERTS.function(even_if_off=True)
     def _run(self) -> None:
         try:
-            while not self._finished.wait(INTERVAL_S):
-                self._recorder = self._console.recorder or self._recorder
-                self._update_lighthouse()
-                if self._has_audience:
-                    self._publish(outcome=None)
-                    self._starter.try_start(self._lighthouse, has_joined_job=self._recorder is not None)
-                # The launcher sets its lighthouse before its recorder, so no audience can appear later.
-                elif self._recorder is not None:
-                    return
-            self._update_lighthouse()
-            if self._has_audience:
-                self._publish_end()
-        except Exception:  # noqa: BLE001 - training continues without monitoring
-            _log.exception("Internal error; please report this bug")
+            ALERTS.keep_running(self._keep_publishing, self._finished)
         finally:
             self._lighthouse.close()
+
+    def _keep_publishing(self) -> None:
+        while not self._finished.wait(INTERVAL_S):
+            self._recorder = self._console.recorder or self._recorder
+            self._update_lighthouse()
+            if self._has_audience:
+                self._publish(outcome=None)
+                self._starter.try_start(self._lighthouse, has_joined_job=self._recorder is not None)
+            # The launcher sets its lighthouse before its recorder, so no audience can appear later.
+            elif self._recorder is not None:
+                return
+        self._update_lighthouse()
+        if self._has_audience:
+            self._publish_end()
 
     def _update_lighthouse(self) -> None:
         # If the workers are one replica of a larger job, the lighthouse reports that job itself.
@@ -228,6 +229,7 @@ class Publisher:
 
     # --- when this launcher exits
 
+    @ALERTS.function(even_if_off=True)
     def finish(self, recorder: Recorder | None, outcome: Outcome) -> None:
         """Queue the last alerts, without waiting for the webhook. Call this while the lighthouse runs."""
         if not self._finished.is_set():

@@ -34,6 +34,7 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
+from procguard.containment.parts import SNAPSHOTS
 from procguard.env import DIRECTORY_REPORT
 from procguard.errors import ProtocolError, UsageError
 from procguard.snapshots import channel
@@ -42,7 +43,7 @@ from procguard.snapshots.server.messages import Greeting, Request, ServerUpdate,
 from procguard.snapshots.server.peaks import MemoryPeaks
 from procguard.snapshots.server.store import SnapshotStore, Training
 from procguard.snapshots.server.worker_writes import WorkerWrites
-from procguard.snapshots.server.writer import SnapshotWriter, logging_bugs
+from procguard.snapshots.server.writer import SnapshotWriter
 from procguard.snapshots.storage.locations import Location, locate
 from procguard.system.logs import once_per_console
 from procguard.system.threads import start_thread
@@ -235,7 +236,7 @@ class SnapshotServer:
                 start_thread("procguard-snapshots", self._serve, connection)
 
     def _serve(self, connection: socket.socket) -> None:
-        with connection, logging_bugs():
+        with connection, SNAPSHOTS:
             try:
                 restarts = self.on_restart_request is not None
                 messages.send(connection, replace(self._greeting, restarts=restarts))
@@ -262,7 +263,7 @@ class SnapshotServer:
             if self._store.retire(superseded):
                 self._writer.save_and_release(superseded)
         if self._store.is_new(path):
-            with logging_bugs():
+            with SNAPSHOTS:
                 self._save_abandoned_directories(path)
         mirror_service = self._store.mirror_service(path, self.save)
         if request.mirrors:
@@ -294,7 +295,7 @@ class SnapshotServer:
             if update.restart_for is not None and self.on_restart_request is not None:
                 self._requesters.append(connection)
                 self.on_restart_request(update.restart_for)
-            with logging_bugs():
+            with SNAPSHOTS:
                 self._apply(update, path)
 
     def _apply(self, update: WorkerUpdate, path: Location) -> None:

@@ -30,6 +30,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 
+from procguard.containment.parts import SNAPSHOTS
 from procguard.errors import CheckpointError, ProcGuardError
 from procguard.snapshots.activity import WriterActivity
 from procguard.snapshots.directory import CheckpointDirectory
@@ -236,7 +237,7 @@ class SnapshotWriter:
                 break
             is_last = self._closing.wait()
         for directory in self._directories():
-            with logging_bugs(), suppress(OSError):
+            with SNAPSHOTS, suppress(OSError):
                 if self._unsaved(directory):
                     self.relaunch_step = max(directory.steps(), default=0)
         self.endings.write(self._record_progress)
@@ -244,7 +245,7 @@ class SnapshotWriter:
     def _announce_all(self) -> dict[Location, Handover]:
         handovers: dict[Location, Handover] = {}
         for directory in self._directories():
-            with logging_bugs(), suppress(OSError):  # the write reports a failing disk
+            with SNAPSHOTS, suppress(OSError):  # the write reports a failing disk
                 handover = Handover(directory)
                 handovers[directory.path] = handover
                 if snapshots := self._unsaved(directory):
@@ -260,7 +261,7 @@ class SnapshotWriter:
 
     def _yield_to_other_nodes(self, directory: CheckpointDirectory, handover: Handover) -> None:
         """If this node's parts are staged, write no older snapshot while other nodes are staging theirs."""
-        with logging_bugs(), suppress(OSError):  # the write reports a failing disk
+        with SNAPSHOTS, suppress(OSError):  # the write reports a failing disk
             if not (snapshots := self._unsaved(directory)):
                 return
             newest = snapshots[0]
@@ -385,17 +386,8 @@ class SnapshotWriter:
 
 
 @contextmanager
-def logging_bugs() -> Iterator[None]:
-    """Log an unexpected exception with its traceback, and continue after the block."""
-    try:
-        yield
-    except Exception:  # noqa: BLE001 - the server may hold the only copy of the training state
-        _log.exception("Internal error in the snapshot server; please report this bug")
-
-
-@contextmanager
 def _reporting_errors(directory: CheckpointDirectory) -> Iterator[None]:
-    with logging_bugs():
+    with SNAPSHOTS:
         try:
             yield
         except (Overwritten, _Canceled):

@@ -15,6 +15,7 @@ from http.client import HTTPException
 from typing import Any
 from urllib.parse import urlsplit
 
+from procguard.containment.parts import ALERTS
 from procguard.system.threads import JobThread
 
 PENDING_MAX = 1000
@@ -90,6 +91,7 @@ class Webhook:
         self._closed.set()
         self._thread.close(CLOSE_TIMEOUT_S)
 
+    @ALERTS.function(even_if_off=True)
     def _deliver(self, body: bytes, on_done: Callable[[bool], None] | None = None) -> None:
         try:
             problem = self._post(body)

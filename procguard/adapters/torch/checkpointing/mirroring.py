@@ -27,6 +27,7 @@ import msgspec
 from procguard.adapters.torch.checkpointing.capture import Capture
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.client.healing.transport import healing_address
+from procguard.containment import parts
 from procguard.env import MIRRORS, TrainerSettings
 from procguard.errors import ConfigError
 from procguard.snapshots.memory import below_peak_bytes
@@ -165,6 +166,12 @@ class Mirroring:
 
     def send(self, slot: Slot, snapshot: str) -> None:
         """Have the snapshot server copy a sealed slot. Does not block."""
+        with parts.MIRRORS:
+            self._request_copy(slot, snapshot)
+            return
+        self._outcome = CopyOutcome(snapshot, 0.0, "an internal error", lacks_memory=False)
+
+    def _request_copy(self, slot: Slot, snapshot: str) -> None:
         # The target must not overwrite the last complete mirror.
         keep = self.newest.snapshot if self.newest else ""
         # The mirrors that this node receives must leave room for its ranks to return to their peak memory.
@@ -177,6 +184,11 @@ class Mirroring:
     def vote(self, vote: Vote, now: float) -> Vote:
         """Return ``vote`` with the state of this rank's copy."""
         self._voted_at = now
+        with parts.MIRRORS:
+            return self._with_outcome(vote, now)
+        return vote._replace(skip_mirror=True, mirror_failed=True)
+
+    def _with_outcome(self, vote: Vote, now: float) -> Vote:
         self._pace.step_ended(now)
         if self._sending is None:
             return vote._replace(skip_mirror=not self._pace.allows_copy(now, 0.0))
@@ -192,6 +204,7 @@ class Mirroring:
             mirror_lacks_memory=outcome.lacks_memory,
         )
 
+    @parts.MIRRORS.function()
     def observe(self, agreed: Vote) -> None:
         """Record the outcome of the copy in progress. A flag in ``agreed`` is set if any rank has set it."""
         if self._sending is None:
@@ -210,6 +223,7 @@ class Mirroring:
             self._pace.copy_ended(self._outcome.copy_s)
         self._sending = None
 
+    @parts.MIRRORS.function()
     def drop(self) -> None:
         """Free the mirrors that this node holds."""
         self.newest = self._sending = None

@@ -23,14 +23,16 @@ import msgspec
 from procguard.adapters.torch.checkpointing.console import JobConsole
 from procguard.adapters.torch.checkpointing.reader import DryReader, Reader
 from procguard.adapters.torch.checkpointing.saving.live_state import CapturedState, CaptureFailed, error_text
+from procguard.adapters.torch.checkpointing.saving.retries import Backoff
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.containment.causes import is_from_signal_handler, is_internal
+from procguard.containment.parts import SNAPSHOTS, WARNINGS
 from procguard.env import TrainerSettings
 from procguard.errors import UnsupportedState
 from procguard.snapshots.format import Part
 from procguard.system.decoding import resolved
 from procguard.system.text import format_bytes, join_names
 
-PAUSE_STEPS_MAX = 64
 NAMES_MAX = 5
 
 
@@ -80,20 +82,18 @@ class Protection:
         self._rehearsal = _Rehearsal.PENDING
         self._has_warned = False
         """Whether the user was last told that the job is unprotected."""
-        self._pause_length = self._steps_to_skip = 0
+        self._backoff = Backoff()
         self._caveat = ""
 
     def skips_step(self) -> bool:
         """Return whether this step saves nothing. A failed snapshot takes time, and usually fails again."""
-        self._steps_to_skip = max(-1, self._steps_to_skip - 1)
-        return self._steps_to_skip >= 0
+        return self._backoff.skips_step()
 
     def failed(self, failure: CaptureFailed) -> None:
         """Warn about a failed snapshot and back off, or raise if the script must fix its state."""
         if self._check.raises_at_start and not self.step:
             raise failure.error or UnsupportedState(str(failure)) from None
-        self._steps_to_skip = self._pause_length
-        self._pause_length = min(PAUSE_STEPS_MAX, 2 * self._pause_length or 1)
+        self._backoff.failed()
         self._warn(f"a snapshot failed on {failure}")
 
     def lacks_memory(self) -> None:
@@ -113,12 +113,13 @@ class Protection:
         Collective. ``is_copied`` is False if this rank has kept no copy.
         """
         step = state.metadata.part.step
-        self._pause_length = 0
+        self._backoff.succeeded()
         if state.obstacle:
             self._warn(f"its snapshots cannot be restored: {state.obstacle}")
+            self.missed()
             return
         if self._rehearsal is not _Rehearsal.PENDING:
-            self._warn_of_caveat(self._check.caveat())
+            self._warn_of_caveat(self._own_caveat())
         elif not self._check_first(state.metadata.part, is_copied):
             return
         if is_copied and self._rehearsal is _Rehearsal.PASSED:
@@ -128,9 +129,14 @@ class Protection:
                 self._console.withdraw(self._topic)
                 self._console.show(f"The job is protected again, since step {step}.")
 
+    def missed(self) -> None:
+        """Call instead of ``saved`` if this rank has nothing to check, although the others may have."""
+        if self._rehearsal is _Rehearsal.PENDING:
+            self._ranks.gather(None)
+
     def _check_first(self, part: Part, is_copied: bool) -> bool:
         """Rehearse the snapshot on all ranks, and report the result. Returns False if a rank has none."""
-        found = self._ranks.gather(self._rehearse(part) if is_copied else None)
+        found = self._ranks.gather(SNAPSHOTS.call(self._rehearse, part) if is_copied else None)
         if None in found:
             return False
         sizes, unsaved_values, errors = zip(*found, strict=True)
@@ -141,7 +147,7 @@ class Protection:
             return True
         self._rehearsal = _Rehearsal.PASSED
         self._console.withdraw(self._topic)  # an earlier attempt may have warned
-        self._warn_of_caveat(max(self._ranks.gather(self._check.caveat())))
+        self._warn_of_caveat(max(self._ranks.gather(self._own_caveat())))
         # If the job has resumed after a restart, an earlier attempt has already printed this line.
         is_restarted = self.step and TrainerSettings.read().restart_count
         if self._launcher_holds_snapshots and not (is_restarted or self._caveat):
@@ -159,8 +165,16 @@ class Protection:
             # Tied tensors share a start, and a *spare* chunk is a copy of one that another node writes.
             size = sum({chunk.start: chunk.length for chunk in part.chunks if not chunk.is_spare}.values())
             return size, self._check.rehearse(DryReader(part)), ""
-        except Exception as error:  # noqa: BLE001  # a resume would fail in the same way, and the user is told
+        except Exception as error:  # a resume would fail in the same way, and the user is told
+            if is_from_signal_handler(error):
+                raise
+            if is_internal(error):
+                SNAPSHOTS.record(error)
             return 0, [], error_text(error)
+
+    @WARNINGS.function(otherwise="", even_if_off=True)
+    def _own_caveat(self) -> str:
+        return self._check.caveat()
 
     def _warn_of_caveat(self, caveat: str) -> None:
         if caveat and not self._caveat:

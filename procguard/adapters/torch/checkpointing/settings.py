@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from procguard.adapters.torch import internals
+from procguard.containment.parts import WARNINGS
 from procguard.system.logs import once_per_console
 
 SETTINGS_KEY = "settings"
@@ -87,6 +88,7 @@ class ScriptSettings:
         self._logs = logs
         self._encoded = None
 
+    @WARNINGS.function()
     def report(self) -> None:
         """Log the edits, once. Call when the script's setup has had the chance to apply them."""
         saved, self._saved = self._saved, {}

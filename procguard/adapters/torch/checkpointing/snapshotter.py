@@ -19,6 +19,9 @@ rank's failure to the others in the next vote. ``BufferPool`` provides the buffe
 the state (finds its tensors), ``Copier`` copies them, and ``DiskWrites`` writes checkpoints. ``Protection``
 exists only with ``check``: it warns of a failed snapshot, and retries at growing intervals. ``memory.link``
 is the connection to the launcher, or None.
+
+Whatever a rank does on its own to save a step is behind the boundary ``SNAPSHOTS``, and ``Retries`` responds
+to its errors. The collectives and the plan are not, because all ranks must agree on them.
 """
 
 from __future__ import annotations
@@ -45,18 +48,22 @@ from procguard.adapters.torch.checkpointing.resuming.filled_tensors import Fille
 from procguard.adapters.torch.checkpointing.resuming.loading import StateLoader, report_diverged_ranks
 from procguard.adapters.torch.checkpointing.saving import copying, voting
 from procguard.adapters.torch.checkpointing.saving.live_state import (
+    CaptureBroken,
+    CapturedState,
     CaptureFailed,
     LiveState,
     SnapshotLabels,
     read_without_snapshot,
 )
 from procguard.adapters.torch.checkpointing.saving.pool import BufferPool
+from procguard.adapters.torch.checkpointing.saving.retries import Retries
 from procguard.adapters.torch.checkpointing.saving.shutdown import FinalCheckpoint
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.state.model import ModelState
-from procguard.errors import UsageError
+from procguard.containment.parts import SNAPSHOTS
+from procguard.errors import CheckpointError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import ONE_REPLICA, Chunk, Job
@@ -158,11 +165,15 @@ class Snapshotter:
         self._resources.callback(self._state.close)
         self._pool = BufferPool(memory, ranks, options, overhead)
         self._voter = voting.Voter(ranks, self._pool, writes, options.keep_every)
-        self._copier = copying.Copier(self._pool, self._voter.record_failed_copy)
+        self._copier = copying.Copier(
+            self._pool, self._voter.record_failed_copy, self._voter.record_internal_error
+        )
         self._resources.callback(self._copier.close)
 
         self.launcher = memory.link
         self.console = JobConsole(memory, ranks.rank)
+        subject = "The job" if is_only_replica else "This replica"
+        self._retries = Retries(self.console, directory.path.name, subject)
         self.just_saved: Saved | None = None
         self.may_save: Callable[[int], bool] = lambda step: True
         self._protection: Protection | None = None
@@ -223,6 +234,7 @@ class Snapshotter:
                 pool.record_resume(resumed.slot)
             if self._protection is not None:
                 self._protection.step = resumed.reader.part.step
+            self._retries.saved_step = resumed.reader.part.step
             report_diverged_ranks(resumed.reader, ranks)
             ranks.run_on_all_ranks(partial(loader.load, load, resumed))
         self._claim.acquire(memory.session, resumed.damaged if resumed else (), self._resources)
@@ -274,7 +286,6 @@ class Snapshotter:
             self._voter.vote_discarded()
             return
         self.wait()
-        self._pool.record_step()
         self._voter.vote_committed(step, is_writer=is_writer, wants_stop=wants_stop)
 
     def withhold(self, *, wants_stop: bool) -> None:
@@ -297,7 +308,10 @@ class Snapshotter:
         self.just_saved = None
         if agreed is None or agreed.is_discarded:
             return False
-        if agreed.is_withheld or (protection is not None and protection.skips_step()):
+        self._retries.observe(agreed)
+        if agreed.is_withheld or self._retries.backoff.skips_step():
+            return agreed.wants_stop
+        if protection is not None and protection.skips_step():
             return agreed.wants_stop
         decision = self._voter.decide(agreed)
         serial = self._voter.serial  # numbers the votes, and names the snapshots
@@ -305,7 +319,7 @@ class Snapshotter:
         # If each node has the whole state, as with DDP, resuming from an outdated mirror would only lose more
         # steps. But a running write may still be reading that snapshot's buffer.
         if self._state.is_on_every_node and not agreed.is_writing:
-            self._pool.abandon_stale_mirror()
+            SNAPSHOTS.call(self._pool.abandon_stale_mirror)
         if protection is not None and agreed.lacks_memory and not self._pool.schedule.buffers:
             protection.lacks_memory()
         if buffer is not None or decision.write_checkpoint:
@@ -322,14 +336,32 @@ class Snapshotter:
         # The answer may differ between ranks, so a rank that must not save still joins the collective
         # capture.
         may_save = self.may_save(step)
+        self._retries.pending_step = step
         try:
             state = self._state.capture(step, self._voter.serial)
-            snapshot = None
         except CaptureFailed as failure:
             assert self._protection is not None
             self._voter.record_failed_copy()
             self._protection.failed(failure)
             return
+        except CaptureBroken as broken:
+            self._voter.record_internal_error()
+            if decision.write_checkpoint:
+                self.request_checkpoint()
+            if self._protection is not None and not broken.is_shared:
+                self._protection.missed()
+            return
+        is_copied = SNAPSHOTS.call(self._copy, state, buffer, decision, may_save=may_save)
+        if is_copied is None:
+            self._voter.record_internal_error()
+        if self._protection is not None:
+            self._protection.saved(state, is_copied=bool(is_copied))
+
+    def _copy(self, state: CapturedState, buffer: Buffer | None, decision: Plan, *, may_save: bool) -> bool:
+        """Begin this rank's snapshot and checkpoint. Return whether it keeps a copy."""
+        part = state.metadata.part
+        step = part.step
+        snapshot = None
         if not may_save:
             self._voter.record_failed_copy()
             if decision.write_checkpoint:
@@ -342,11 +374,9 @@ class Snapshotter:
         elif decision.write_checkpoint:
             self._writes.begin(step, snapshot.read, is_live=False)
         slot = None if snapshot is None else snapshot.buffer.slot
-        part = state.metadata.part
         is_copied = may_save and (buffer is None or snapshot is not None)
         self.just_saved = Saved(part.snapshot, slot, decision.write_checkpoint and is_copied, part.chunks)
-        if self._protection is not None:
-            self._protection.saved(state, is_copied=is_copied)
+        return is_copied
 
     # --- on request ---------------------------------------------------------------------------------
 
@@ -480,6 +510,11 @@ class Snapshotter:
             self._protection.failed(failure)
             # The live state is unreadable, so write the newest snapshot instead.
             write(None, is_complete=False)
+        except CaptureBroken:
+            write(None, is_complete=False)
+            raise CheckpointError(
+                f"the final checkpoint, of step {step}, is missing because ProcGuard had an internal error"
+            ) from None
 
     def announce_early_exit(self) -> None:
         """Tell ``procguard-run`` that the script has left its epoch loop early."""

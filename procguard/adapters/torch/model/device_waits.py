@@ -4,7 +4,7 @@ At the end of a backward pass, DDP makes the stream wait for its all-reduces. On
 wait measures it without the communication that overlaps with computation. Events are read once they are
 complete, so the host never waits.
 
-In a job without replicas, ``one_world.session`` creates a ``DeviceWaits`` and calls ``step_ended``.
+In a job without replicas, ``one_world.observers`` creates a ``DeviceWaits`` and calls ``step_ended``.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ import torch.distributed as dist
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.internals.ddp import has_reducer
 from procguard.adapters.torch.model.parallelism import ddp_modules
+from procguard.adapters.torch.model.step_observer import StepObserver
+from procguard.containment.parts import STRAGGLERS
 
 PASSES_MAX = 1024
 
@@ -36,7 +38,7 @@ class _Pass(NamedTuple):
     reduced: Any
 
 
-class DeviceWaits:
+class DeviceWaits(StepObserver):
     """Measures nothing unless DDP averages the gradients of all ranks with NCCL."""
 
     totals = Totals()
@@ -56,7 +58,7 @@ class DeviceWaits:
                 accumulator = torch.autograd.graph.get_gradient_edge(first).node
                 self._hooks.append(accumulator.register_prehook(self._on_gradient))
 
-    def step_ended(self) -> None:
+    def step_ended(self, step: int) -> None:
         if not self._has_pass_in_step:  # the parameter was unused, so this step's wait is unknown
             self._last_event = None
         self._has_pass_in_step = self._is_measuring = False
@@ -72,6 +74,7 @@ class DeviceWaits:
             hook.remove()
 
     @internals.outside_of_dynamo
+    @STRAGGLERS.function()
     def _on_gradient(self, _: Any) -> None:
         if self._is_measuring or internals.current_backward() < 0 or torch.cuda.is_current_stream_capturing():
             return
@@ -81,10 +84,12 @@ class DeviceWaits:
         internals.queue_backward_callback(self._before_wait)
 
     @internals.outside_of_dynamo
+    @STRAGGLERS.function()
     def _before_wait(self) -> None:
         internals.queue_backward_callback(partial(self._after_wait, self._record()))
 
     @internals.outside_of_dynamo
+    @STRAGGLERS.function()
     def _after_wait(self, computed: Any) -> None:
         reduced = self._record()
         if self._last_event is not None:

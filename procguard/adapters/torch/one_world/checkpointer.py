@@ -35,6 +35,7 @@ from procguard.adapters.torch.state.script import wrappers
 from procguard.adapters.torch.state.script.forgotten import ForgottenState
 from procguard.adapters.torch.state.script.rebuilt import GuardedHooks, UnchangedEntries
 from procguard.adapters.torch.state.script.variables import has_state_dict, is_plain
+from procguard.client.script_exit import script_exit
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.options import STOP_SIGNALS
@@ -122,6 +123,7 @@ class Checkpointer:
         )
         loop = None if loader is None else EpochLoop(given.root, given.optimizers, declared, given.engine)
         self._loop = loop
+        self._closes_itself = False
         discovered, parts = _further_state(given, state or {}, loop, restore_attributes=restore_attributes)
         with _keeping_training_mode(given.root) if loop is None else loop.following(given.loaders):
             job = JobState(given.model, given.optimizers, discovered, declared=given.objects, parts=parts)
@@ -161,6 +163,7 @@ class Checkpointer:
         for bound in (start, stop):
             if not hasattr(bound, "__index__"):
                 raise UsageError(f"epochs() got {bound!r}; pass integers, as for range()")
+        self._prepare_for_exit()
         return loop.epochs(operator.index(start), operator.index(stop))
 
     @property
@@ -192,10 +195,16 @@ class Checkpointer:
             ReplicaGroupLost: another rank has failed.
         """
         if self._loop is None:
+            self._prepare_for_exit()
             self._forgotten.step_ended()
             self._session.end_step(self.step + 1, copies_in_background=True)
         else:
             self._loop.report_update()
+
+    def _prepare_for_exit(self) -> None:
+        """Outside a ``with`` block, an exit handler may have to decide whether the live state is complete."""
+        if not self._closes_itself:
+            script_exit.watch_raised_exits()
 
     def wait(self) -> None:
         """Wait until the last snapshot has been copied. ``optimizer.step()`` does so automatically.
@@ -229,6 +238,7 @@ class Checkpointer:
             self._loop.close_after_error()
 
     def __enter__(self) -> Checkpointer:
+        self._closes_itself = True
         return self
 
     def __exit__(

@@ -2,7 +2,7 @@
 
 A *warm* attempt runs in workers that the launcher has prepared ahead of the restart, and a *cold* attempt in
 new processes. Preparing a worker can change what a script computes. ``ResumeCheck`` detects that when the
-restarted job repeats a step, and calls this module.
+restarted job repeats a step, and ``SessionObservers`` calls this module.
 """
 
 from __future__ import annotations

@@ -21,9 +21,7 @@ How training ends decides what is written to disk:
 - A second Ctrl-C: nothing.
 - The exit of a script that has not closed: as for ``close`` or an error, without waiting for other ranks.
 
-``Snapshotter`` does the saving. ``NanWatch`` keeps NaN weights out of the snapshots, and can restart the job
-from the last finite one. Three members observe and report: ``ResumeCheck`` a repeated step, ``ScriptNumbers``
-the variables that a restart has reset, and ``DeviceWaits`` stragglers.
+``Snapshotter`` does the saving. ``SessionObservers`` passes the events to the parts that only watch.
 """
 
 from __future__ import annotations
@@ -55,18 +53,16 @@ from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
-from procguard.adapters.torch.model.device_waits import DeviceWaits
 from procguard.adapters.torch.model.parameter_groups import parameters_of
-from procguard.adapters.torch.one_world.nan.watch import NanWatch
-from procguard.adapters.torch.one_world.resume_check import ResumeCheck
+from procguard.adapters.torch.one_world.observers import SessionObservers
 from procguard.adapters.torch.state.job import JobState
-from procguard.adapters.torch.state.script.numbers import ScriptNumbers
 from procguard.client.progress import pause_progress, report_progress, resuming, set_hang_timeout
 from procguard.client.script_exit import script_exit
 from procguard.client.step.work import require_positive_timedelta
 from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer
 from procguard.client.uncaught import install_exit_hook
+from procguard.containment.observers import check_disabled_names
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.exit_codes import STOPPED
@@ -83,6 +79,7 @@ _log = logging.getLogger(__name__)
 def checkpoint_options(arguments: dict[str, Any]) -> CheckpointOptions:
     """Remove the checkpoint settings from ``arguments``. Call this first, so that errors are reported."""
     install_exit_hook()
+    check_disabled_names()
     options = CheckpointOptions.pop_from(arguments)
     if options is None:
         raise UsageError("checkpoint_dir is None; pass a directory, or use procguard-run --checkpoint-dir")
@@ -136,7 +133,6 @@ class Session:
         self._pid = os.getpid()
         self._wants_stop = self._was_signaled = self._is_closed = False
         self._resumed: Resumed | None = None
-        self._numbers = ScriptNumbers()
         self.ranks = ranks or world_ranks()
         self._snapshots = Snapshotter(
             options,
@@ -153,11 +149,9 @@ class Session:
         with resuming():
             self._snapshots.resume(self._read, self._load, reads_again=loads_again)
             self._description = state.describe_model()
-        self._nan = NanWatch(self._snapshots, self.ranks, state, self.step)
-        self._snapshots.may_save = self._nan.may_save
         self._updates = _Updates(state, self._snapshots, settings)
-        self._device_waits = DeviceWaits(state.model.model)
-        self._check = ResumeCheck(self._snapshots, self.ranks, state.optimizers)
+        self._observers = SessionObservers(self._snapshots, self.ranks, state, self.step, self._resumed)
+        self._snapshots.may_save = self._observers.may_save
         self.signals.install(self._on_signal)
         # With a launcher's snapshots, the launcher itself saves the job after Ctrl-C.
         if not self._snapshots.outlives_process:
@@ -186,7 +180,7 @@ class Session:
 
     def finish_resume(self, *, has_replayed: bool = False) -> None:
         if self._resumed is not None:
-            self._check.resumed(self._resumed, was_faulty=self._nan.rules.is_suspect(self.step + 1))
+            self._observers.resumed(self._resumed)
         self._resumed = None
         self._snapshots.files.close()
         self._state.finish_loading(has_replayed=has_replayed)
@@ -203,7 +197,6 @@ class Session:
 
     def _load(self, resumed: Resumed) -> None:
         self.step = resumed.reader.part.step
-        self._numbers.load(resumed.reader.skeleton["progress"].get("numbers", "{}"))
         self._state.load(resumed.state, resumed.reader.skeleton, self.step)
         # Keep the reader for ``load_again``, but free the loaded values.
         self._resumed = resumed._replace(state={})
@@ -211,13 +204,12 @@ class Session:
     # --- each step ----------------------------------------------------------------------------------
 
     def _save(self) -> dict[str, Any]:
-        progress = {"step": self.step, "numbers": self._numbers.save()}
+        progress = {"step": self.step, "numbers": self._observers.numbers_to_save()}
         return {"progress": progress} | self._state.save() | self._description.entry()
 
     def batch_fetched(self, batch: Any) -> None:
         """Call with each batch that the training loop receives, after the ``end_step`` that precedes it."""
-        self._numbers.batch_fetched()
-        self._check.batch_fetched(batch)
+        self._observers.notify(lambda observer: observer.batch_fetched(batch))
 
     def vote(self, step: int) -> None:
         """Start the vote on ``step``, unless one is in progress.
@@ -238,13 +230,9 @@ class Session:
         if self._is_closed:
             raise UsageError("this Checkpointer is closed")
         self._state.step_ended()
-        self._device_waits.step_ended()
-        self._check.compare_repeated_step()
-        self._numbers.step_ended()
-        if restarted := self._numbers.take_message():
-            self._snapshots.console.show(restarted)
+        self._observers.compare_repeated_step()
         step = max(self.step + 1, step)
-        self._nan.step_ended(step)
+        self._observers.notify(lambda observer: observer.step_ended(step))
         report_progress(self._earlier_steps + step)
         # Edited settings are logged once: at the first update, the end of a step or the close.
         self._settings.report()
@@ -256,7 +244,7 @@ class Session:
             return
         self.step = step
         is_stopping = self._snapshots.step_ended(step)
-        self._check.step_ended()
+        self._observers.notify(lambda observer: observer.step_agreed())
         # The copy may continue only if a hook can make the next update wait for it.
         if not (copies_in_background and self._updates.are_hooked):
             self._snapshots.wait()
@@ -271,7 +259,7 @@ class Session:
             with suppress(SystemExit):  # from the script's own signal handler
                 self._close(has_failed=False)
             raise SystemExit(STOPPED)
-        self._nan.check_weights(step, is_last=True)
+        self._observers.check_last_weights(step)
         with pause_progress("checkpoint"):
             self._ctrl_c.save_and_raise(
                 partial(self._snapshots.finish, step, has_failed=False, wait_for_ranks=True)
@@ -292,7 +280,7 @@ class Session:
 
     def skip_step(self, step: int) -> None:
         """Replace ``end_step`` for a step whose vote was discarded. This is not a collective."""
-        self._check.step_skipped()
+        self._observers.notify(lambda observer: observer.step_skipped())
         report_progress(self._earlier_steps + step)
 
     def wait(self) -> None:
@@ -366,10 +354,11 @@ class Session:
         self._is_closed = True
         is_mid_step = self._updates.is_mid_step
         set_hang_timeout(self, 0.0)
-        self._check.close(has_failed=has_failed or isinstance(sys.exc_info()[1], Exception))
+        if has_failed or isinstance(sys.exc_info()[1], Exception):
+            self._observers.notify(lambda observer: observer.training_failed())
         if not has_failed:
             self._settings.report()
-            self._nan.check_weights(self.step + 1 if is_mid_step else self.step, is_last=True)
+            self._observers.check_last_weights(self.step + 1 if is_mid_step else self.step)
         elif self._ctrl_c.is_pending and not is_mid_step:
             # Ctrl-C may have caused the error, by ending a loader's workers. So save the live state as it has
             # announced, but do not count on the other ranks.
@@ -393,9 +382,8 @@ class Session:
 
     def _release(self) -> None:
         atexit.unregister(self._at_exit)
-        self._nan.close()
+        self._observers.close()
         self._updates.close()
-        self._device_waits.close()
         self._ctrl_c.close()
         self._timer.cancel()
         self._snapshots.close()

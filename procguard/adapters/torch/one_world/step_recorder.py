@@ -8,12 +8,11 @@ of a step before and after a restart.
 
 from __future__ import annotations
 
-import logging
 import zlib
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import is_dataclass
 from functools import partial
 from itertools import islice
@@ -25,6 +24,7 @@ import torch
 from procguard.adapters.torch.checkpointing.capture import PLAIN_TENSOR_TYPES
 from procguard.adapters.torch.state import rng
 from procguard.arrays.dtensors import local
+from procguard.containment.causes import reading_script_objects
 from procguard.snapshots.fingerprints import Fingerprint, Update
 
 # With these limits, a fingerprint fits in the header page of its snapshot.
@@ -39,8 +39,6 @@ DEPTH_MAX = 6
 DTYPES = {torch.float64, torch.float32, torch.float16, torch.bfloat16}
 DTYPES |= {torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool}
 """``torch.cat`` can join any of these."""
-
-_log = logging.getLogger(__name__)
 
 
 class Sample:
@@ -152,8 +150,8 @@ class StepRecorder:
 
     @contextmanager
     def _recording(self, *, waits: bool = False) -> Iterator[None]:
-        """Run the block, and store the samples that have arrived. Any error only ends the recording."""
-        try:
+        """Run the block, and store the samples that have arrived. An unreadable batch ends the recording."""
+        with reading_script_objects():
             yield
             count = len(self._pending)
             while self._pending and (waits or all(map(Sample.has_arrived, self._pending[0].samples))):
@@ -161,10 +159,9 @@ class StepRecorder:
                 add(*map(Sample.read, samples))
             if len(self._pending) < count:
                 self._store(self.fingerprint)
-        except Exception as error:  # noqa: BLE001  # an unusual batch or optimizer must not end training
-            _log.debug("The rest of this step has no fingerprint: %r", error)
-            self._has_ended = self.has_failed = True
-            self._pending.clear()
+            return
+        self._has_ended = self.has_failed = True
+        self._pending.clear()
 
     def _add_batch(self, content: bytes) -> None:
         if content:
@@ -179,7 +176,7 @@ def may_have_low_precision(optimizer: Any) -> bool:
 
     ``ResumeCheck`` then allows larger rounding differences between the two attempts.
     """
-    with suppress(Exception):  # an unusual optimizer must not end training
+    with reading_script_objects():
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 if not parameter.is_cpu:
@@ -242,7 +239,9 @@ def _rng_checksum() -> int:
     Python's generator is left out, because reading it takes as long as all of these.
     """
     states = [torch.get_rng_state(), *([torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else [])]
-    content = b"".join(state.numpy().tobytes() for state in states) + rng.numpy_memory()
+    content = b"".join(state.numpy().tobytes() for state in states) + rng.numpy_words(
+        np.random.get_state(legacy=False)
+    )
     return zlib.crc32(content)
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import ctypes
 import random
+import struct
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
@@ -15,9 +15,6 @@ import torch
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.model.seeding import derived_seed, seed_all
 
-MT19937_BYTES = 625 * 4
-"""The size of NumPy's 624 words of state and its position in them."""
-_MT19937_MEMORY = ctypes.c_char * MT19937_BYTES
 DEVICE_KEYS = ("cuda", "devices")
 """The entries for the current CUDA device, and for all devices of the accelerator by their index."""
 GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
@@ -55,31 +52,30 @@ def _state_with(numpy: Any) -> dict[str, Any]:
     return state
 
 
-def numpy_memory() -> bytes:
-    """Return the memory of NumPy's global generator, or nothing if the script has chosen another kind."""
-    bits = np.random.get_bit_generator() if hasattr(np.random, "get_bit_generator") else None
-    if type(bits) is not np.random.MT19937:
+def numpy_words(state: Any) -> bytes:
+    """Return the words and the position in a state of NumPy's default generator, or nothing for another."""
+    if state["bit_generator"] != "MT19937":
         return b""
-    return bytes(_MT19937_MEMORY.from_address(bits.ctypes.state_address))
+    return bytes(state["state"]["key"].tobytes() + struct.pack("i", state["state"]["pos"]))
 
 
 class FrequentReader:
-    """Reads the RNG states in every step. NumPy's is slow to copy, so it is reused until it changes."""
+    """Reads the RNG states in every step. Its results share NumPy's state while that is unchanged."""
 
     def __init__(self) -> None:
-        self._memory = b""
+        self._words = b""
         self._numpy: Any = None
 
     def read(self) -> dict[str, Any]:
-        memory = numpy_memory()
+        numpy = np.random.get_state(legacy=False)
+        words = numpy_words(numpy)
         # Drawing a cached normal value does not advance the bit generator.
-        if not memory or memory != self._memory or self._numpy["has_gauss"]:
-            self._memory = memory
-            self._numpy = np.random.get_state(legacy=False)
+        if not words or words != self._words or self._numpy["has_gauss"] or numpy["has_gauss"]:
+            self._words = words
+            self._numpy = numpy
         return _state_with(self._numpy)
 
     def restore(self, state: dict[str, Any]) -> None:
-        self._memory = b""
         restore_generators(state, 0)
 
 

@@ -6,7 +6,6 @@ import copy
 import os
 from contextlib import suppress
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
@@ -219,7 +218,7 @@ def test_a_compiled_step_has_the_same_graphs_with_the_check(tmp_path, monkeypatc
         return graphs
 
     with_check = graphs_of(tmp_path / "with")
-    monkeypatch.setattr("procguard.adapters.torch.one_world.session.ResumeCheck", Mock())
+    monkeypatch.setenv("PROCGUARD_DISABLE", "resume-check")
     assert with_check and with_check == graphs_of(tmp_path / "without")
 
 

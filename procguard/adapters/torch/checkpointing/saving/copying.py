@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from concurrent import futures
 from contextlib import nullcontext
 from functools import partial
 
@@ -25,6 +26,7 @@ from procguard.adapters.torch.checkpointing.saving.background import StableTenso
 from procguard.adapters.torch.checkpointing.saving.live_state import CapturedState
 from procguard.adapters.torch.checkpointing.saving.pool import BufferPool, SnapshotHandle
 from procguard.client.progress import pause_progress
+from procguard.containment.parts import SNAPSHOTS
 from procguard.errors import CheckpointError
 from procguard.snapshots.memory import spare_bytes
 from procguard.snapshots.slots import Index
@@ -41,11 +43,15 @@ class Copier:
 
     Args:
         on_failure: called by ``wait`` if the snapshot could not be completed.
+        on_error: called by ``wait`` if an internal error was the reason.
     """
 
-    def __init__(self, pool: BufferPool, on_failure: Callable[[], None]) -> None:
+    def __init__(
+        self, pool: BufferPool, on_failure: Callable[[], None], on_error: Callable[[], None]
+    ) -> None:
         self._pool = pool
         self._on_failure = on_failure
+        self._on_error = on_error
         self._thread = JobThread("procguard-snapshot")
         self._stable = StableTensors()
         self._in_flight: SnapshotHandle | None = None
@@ -99,17 +105,27 @@ class Copier:
     def wait(self) -> None:
         """Block until the last snapshot is complete or has failed."""
         snapshot, self._in_flight = self._in_flight, None
-        if snapshot is not None:
-            began = time.perf_counter()
-            if snapshot.is_sealed():
-                self._pool.newest = snapshot
-            else:
-                self._on_failure()
-            if self._delay_s is not None:
-                waited_s = time.perf_counter() - began
-                self._pool.schedule.record_snapshot_cost(self._delay_s + waited_s, self._duration_s)
+        if snapshot is None:
+            return
+        with SNAPSHOTS:
+            self._complete(snapshot)
+            return
+        # The thread must not write to the buffer once the next snapshot has begun.
+        futures.wait([snapshot.copied])
+        self._on_error()
+
+    def _complete(self, snapshot: SnapshotHandle) -> None:
+        began = time.perf_counter()
+        if snapshot.is_sealed():  # raises an internal error of the copy thread
+            self._pool.newest = snapshot
+        else:
+            self._on_failure()
+        if self._delay_s is not None:
+            waited_s = time.perf_counter() - began
+            self._pool.schedule.record_snapshot_cost(self._delay_s + waited_s, self._duration_s)
         self._stable.stop_watching()
 
+    @SNAPSHOTS.function()
     def close(self) -> None:
         self._thread.close(STALL_S)
 

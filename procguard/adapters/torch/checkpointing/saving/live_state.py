@@ -40,6 +40,8 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.rng import generator_state
 from procguard.client.healing.device import QueuedWork, finish_writes
+from procguard.containment.causes import is_from_signal_handler, is_internal
+from procguard.containment.parts import SNAPSHOTS
 from procguard.errors import ProcGuardError
 from procguard.snapshots.directory import ReadChunk
 from procguard.snapshots.format import Chunk, Job, Part
@@ -84,12 +86,31 @@ class CaptureFailed(Exception):
         self.error = error
 
 
+class CaptureBroken(Exception):
+    """An internal error has prevented a capture. With ``is_shared``, all ranks raise this."""
+
+    def __init__(self, *, is_shared: bool) -> None:
+        super().__init__()
+        self.is_shared = is_shared
+
+
+class _Reading(NamedTuple):
+    """One rank's state, before it is compared with that of the others."""
+
+    state: dict[str, Any]
+    capture: Capture
+    content_ids: dict[str, str]
+    outcome: _Outcome
+    cost_s: float
+
+
 class _Outcome(NamedTuple):
     """What a rank tells the others about its capture."""
 
     digests: dict[str, str]
     obstacle: str = ""
     error: str = ""
+    is_broken: bool = False
 
 
 class LiveState:
@@ -131,6 +152,8 @@ class LiveState:
         self._store = internals.default_store() if is_compared or (shares_errors and ranks.size > 1) else None
         self._capturer = self._new_capturer()
         """Caches which ranks hold each tensor, so it is replaced when a comparison changes that."""
+        self._is_capturer_stale = False
+        """Whether an internal error may have left its caches half updated."""
         self._planner = Planner(ranks.rank, memory.nodes)
         self._frozen = FrozenParameters()
         self._side_streams = SideStreams()
@@ -158,9 +181,10 @@ class LiveState:
     def compare_replicated_tensors(self, step: int, serial: int) -> None:
         """Renew the comparison that ``capture_final`` may have to rely on. Collective."""
         if self._replication is not None:
-            with suppress(CaptureFailed):  # the next snapshot reports it
+            with suppress(CaptureFailed, CaptureBroken):  # the next snapshot reports it
                 self.capture(step, serial)
 
+    @SNAPSHOTS.function()
     def close(self) -> None:
         self._frozen.close()
 
@@ -180,11 +204,36 @@ class LiveState:
         for rank, outcome in enumerate(outcomes) if outcomes else [(self._ranks.rank, own)]:
             if outcome.error:
                 raise CaptureFailed(f"rank {rank}: {outcome.error}", error)
+        if any(outcome.is_broken for outcome in outcomes or [own]):
+            raise CaptureBroken(is_shared=outcomes is not None)
         return outcomes
 
     @internals.without_garbage_collection()
     def _capture(self, step: int, serial: int, gather: Gather) -> CapturedState:
-        # Read this rank's state. ``cost_s`` leaves out the waits that training would have had anyway.
+        reading = SNAPSHOTS.call(self._read)
+        if isinstance(reading, Exception):
+            if self._shares_errors:
+                # The other ranks wait in this exchange, which raises ``CaptureFailed`` on all of them.
+                self._exchange(_Outcome({}, error=error_text(reading)), gather, reading)
+            raise reading
+        if reading is None:
+            self._is_capturer_stale = True
+        arrived = time.perf_counter()
+        outcomes = self._exchange(reading.outcome if reading else _Outcome({}, is_broken=True), gather)
+        assert reading is not None
+        with SNAPSHOTS:
+            return self._describe(reading, outcomes, step, serial, waited_s=time.perf_counter() - arrived)
+        self._is_capturer_stale = True
+        raise CaptureBroken(is_shared=False)
+
+    def _read(self) -> _Reading | Exception:
+        """Return this rank's state, or the error with which the script's objects have rejected that.
+
+        ``cost_s`` leaves out the waits that training would have had anyway.
+        """
+        if self._is_capturer_stale:
+            self._capturer = self._new_capturer()
+            self._is_capturer_stale = False
         parameters = self._model.parameters.values() or self._model.model.parameters()  # cached by a read
         # The script may still be writing to the state on another CUDA stream.
         cost_s = self._side_streams.wait(parameters)
@@ -193,21 +242,23 @@ class LiveState:
             state = self._model.read() | self._read_extra() | {"rng": generator_state()}
             state[SETTINGS_KEY] = self._settings.encode()
             capture = self._capturer.capture(state)
-            cost_s += time.perf_counter() - began
-            # Digests have to wait for the kernels that the step has queued. That time is spent on training.
-            finish_writes(list(capture.data.values()))
-            began = time.perf_counter()
-            own, content_ids = self._own_outcome(capture)
         except Exception as error:  # the script's ``state_dict`` methods can raise anything
-            if self._shares_errors:
-                # The other ranks wait in this exchange, which raises ``CaptureFailed`` on all of them.
-                self._exchange(_Outcome({}, error=error_text(error)), gather, error)
-            raise
+            if is_internal(error) or is_from_signal_handler(error):
+                raise
+            return error
+        cost_s += time.perf_counter() - began
+        # Digests have to wait for the kernels that the step has queued. That time is spent on training.
+        finish_writes(list(capture.data.values()))
+        began = time.perf_counter()
+        own, content_ids = self._own_outcome(capture)
+        return _Reading(state, capture, content_ids, own, cost_s + time.perf_counter() - began)
 
-        # Compare it with the other ranks'.
-        arrived = time.perf_counter()
-        outcomes = self._exchange(own, gather)
-        waited_s = time.perf_counter() - arrived
+    def _describe(
+        self, reading: _Reading, outcomes: list[_Outcome] | None, step: int, serial: int, *, waited_s: float
+    ) -> CapturedState:
+        """Compare this rank's state with the other ranks', and lay out its share."""
+        state, capture, content_ids, own, cost_s = reading
+        began = time.perf_counter()
         digests = Digests(capture)
         unverified = None  # a digest that the next resume compares, if the ranks cannot do so now
         if self._replication is not None:
@@ -216,12 +267,10 @@ class LiveState:
             if have_holders_changed:
                 self._capturer = self._new_capturer()
                 capture = self._capturer.capture(state)
-
-        # Lay out this rank's share.
         index, end = self._index_of(capture, step, serial, unverified, content_ids)
         self._update_is_on_every_node(capture)
         obstacle = next((outcome.obstacle for outcome in outcomes or [own] if outcome.obstacle), "")
-        cost_s += time.perf_counter() - began - waited_s
+        cost_s += time.perf_counter() - began
         return CapturedState(index, capture, end, digests, cost_s, waited_s, obstacle)
 
     def _own_outcome(self, capture: Capture) -> tuple[_Outcome, dict[str, str]]:

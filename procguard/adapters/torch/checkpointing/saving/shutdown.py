@@ -16,6 +16,7 @@ from procguard.adapters.torch.checkpointing.saving.live_state import LiveState, 
 from procguard.adapters.torch.checkpointing.saving.pool import BufferPool
 from procguard.adapters.torch.checkpointing.saving.voting import Voter
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.containment.parts import SNAPSHOTS
 
 
 @dataclass(frozen=True)
@@ -72,10 +73,11 @@ class FinalCheckpoint:
             return None if newest is None else (newest.step, newest.read)
         captured = self.state.capture_final(step, self.voter.serial, waits_for_ranks=wait_for_ranks)
         index = self.pool.schedule.next_buffer()
-        if index is not None and self.copier.begin(captured, self.pool.buffers[index], blocking=True):
+        if index is not None:
+            SNAPSHOTS.call(self.copier.begin, captured, self.pool.buffers[index], blocking=True)
             self.copier.wait()
         if (snapshot := self.pool.newest_at(step)) is not None:
             return step, snapshot.read
-        # No buffer is free or fits in memory, so write from the live tensors.
+        # No buffer is free or fits in memory, or the copy has failed, so write from the live tensors.
         live = read_without_snapshot(captured)
         return step, lambda: live

@@ -22,6 +22,7 @@ from datetime import timedelta
 from procguard.adapters.torch.checkpointing.disk_writes import DiskWrites
 from procguard.adapters.torch.checkpointing.saving.pool import BufferPool
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.containment.parts import SNAPSHOTS
 from procguard.snapshots.schedule import Plan, Vote
 
 COMPARE_FIRST = 8
@@ -67,6 +68,9 @@ class Voter:
     def record_failed_copy(self) -> None:
         self._failures = self._failures._replace(copy_failed=True)
 
+    def record_internal_error(self) -> None:
+        self._failures = self._failures._replace(copy_failed=True, has_internal_error=True)
+
     def record_lack_of_memory(self) -> None:
         self._failures = self._failures._replace(lacks_memory=True)
 
@@ -75,6 +79,12 @@ class Voter:
 
         ``is_writer`` is whether this replica writes the job's checkpoints.
         """
+        vote = SNAPSHOTS.call(self._own_vote, step, is_writer=is_writer, wants_stop=wants_stop)
+        self.serial = self._num_votes + 1
+        self._cast(vote or Vote(wants_stop=wants_stop, is_withheld=True, has_internal_error=True))
+
+    def _own_vote(self, step: int, *, is_writer: bool, wants_stop: bool) -> Vote:
+        self._pool.record_step()
         schedule = self._pool.schedule
         mirroring = self._pool.mirroring
         if self._is_milestone_due(step):
@@ -90,8 +100,7 @@ class Voter:
             # Each rank has its own RNG state, so it always needs a *mirror* (a copy on another node).
             # ``mirroring`` adds how the last copy went, and whether the next is due.
             vote = mirroring.vote(vote._replace(needs_mirror=True), time.monotonic())
-        self.serial = self._num_votes + 1
-        self._cast(vote)
+        return vote
 
     def _is_milestone_due(self, step: int) -> bool:
         """Return whether ``keep_every`` requires a checkpoint of this step."""

@@ -9,6 +9,7 @@ import torch
 
 from procguard.adapters.torch import internals
 from procguard.arrays.dtensors import local
+from procguard.containment.parts import NAN_CHECK
 
 
 class OwnGradients:
@@ -41,10 +42,12 @@ class OwnGradients:
                 self._hooks.append(parameter.register_hook(self._record))
 
     @internals.outside_of_dynamo
+    @NAN_CHECK.function()
     def _before_forward(self, module: torch.nn.Module, *_: Any) -> None:
         self._watch(module.parameters())
 
     @internals.outside_of_dynamo
+    @NAN_CHECK.function()
     def _record(self, gradient: torch.Tensor | None) -> None:
         if gradient is not None:
             values = local(gradient.detach())

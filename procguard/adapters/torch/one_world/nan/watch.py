@@ -18,16 +18,16 @@ If the recovery policy retries a NaN on another node, stage 4 first requests ano
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
 
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
-from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.model.parameter_groups import parameters_of
+from procguard.adapters.torch.model.step_observer import StepObserver
 from procguard.adapters.torch.one_world.nan.gradients import OwnGradients
 from procguard.adapters.torch.one_world.nan.rules import FILE, Continue, Incident, NanRules
 from procguard.adapters.torch.one_world.nan.scan import WeightScan
@@ -65,26 +65,35 @@ class _GradientTrace:
         self._gradients.close()
 
 
-class NanWatch:
+def stored_incident(snapshots: Snapshotter) -> Incident | None:
+    """Return the NaN that an earlier attempt has recorded, if any."""
+    with suppress(OSError, msgspec.DecodeError):
+        content = snapshots.directory.storage.read(FILE, FILE_BYTES_MAX)
+        return msgspec.json.decode(content, type=resolved(Incident))
+    return None
+
+
+class NanWatch(StepObserver):
     """Checks one rank's weights, and carries out the decisions of ``NanRules``.
 
-    The constructor is a collective call, once the state of ``step`` is loaded. The constructor and each
-    check may exit the process, so that the job goes back.
+    Create it once the state of ``step`` is loaded, with the fields of rank 0's ``stored_incident``. The
+    constructor and each check may exit the process, so that the job goes back.
     """
 
-    def __init__(self, snapshots: Snapshotter, ranks: RankGroup, state: JobState, step: int) -> None:
+    def __init__(
+        self, snapshots: Snapshotter, rank: int, state: JobState, step: int, stored: Sequence[Any] | None
+    ) -> None:
         self._snapshots = snapshots
         self._state = state
         self._topic = f"NaN {snapshots.directory.path.name}"
         self._has_saved_state = step > 0  # without one, the job cannot go back
         self._scan = WeightScan(self._trained_parameters)
         self._checked = _Checked(step, may_save=True)
-        stored = ranks.gather(None if ranks.rank else self._stored())[0]
         earlier = None if stored is None else Incident(*stored)
         # Whether the recovery policy tries another node after a repeated NaN. Only then is its source needed.
         retries = snapshots.launcher is not None and snapshots.launcher.retries_nan
         self.rules = NanRules(step, earlier, starts_with_nan=self._scan.started_with_nan, retries=retries)
-        self._rank = ranks.rank
+        self._rank = rank
         self._trace: _GradientTrace | None = None
         if retries and earlier is not None and step < earlier.step:
             gradients = OwnGradients(state.model.model, self._trained_parameters())
@@ -218,12 +227,6 @@ class NanWatch:
     def _store(self, incident: Incident) -> None:
         with suppress(OSError):  # --stalled-restarts then limits the attempts
             self._snapshots.directory.storage.put(FILE, msgspec.json.encode(incident))
-
-    def _stored(self) -> Incident | None:
-        with suppress(OSError, msgspec.DecodeError):
-            content = self._snapshots.directory.storage.read(FILE, FILE_BYTES_MAX)
-            return msgspec.json.decode(content, type=resolved(Incident))
-        return None
 
     def _trained_parameters(self) -> Iterable[torch.Tensor]:
         state = self._state

@@ -15,6 +15,7 @@ import torch
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.replicas.loop.state import loop_of
 from procguard.arrays.dtensors import local
+from procguard.containment.parts import WARNINGS
 
 _log = logging.getLogger(__name__)
 
@@ -32,10 +33,12 @@ class DuplicateData:
         self._gradients: list[torch.Tensor] = []
         self._has_warned = False
 
+    @WARNINGS.function()
     def record_inputs(self, inputs: Any) -> None:
         if self._is_check_step():
             self._inputs += [_fingerprint(leaf) for leaf in internals.tree_leaves(inputs) if _is_dense(leaf)]
 
+    @WARNINGS.function(otherwise=False)
     def record_gradient(self, gradient: torch.Tensor | None) -> bool:
         """Record a local gradient, before it is averaged. Returns whether this step needs the others too."""
         is_due = self._is_check_step()
@@ -89,5 +92,6 @@ def _fingerprint(tensor: Any) -> torch.Tensor:
     return (values * torch.arange(1, len(values) + 1, device=values.device).double().sqrt()).sum()
 
 
+@WARNINGS.function(otherwise=0.0)
 def _total(fingerprints: Iterable[torch.Tensor]) -> float:
     return sum(float(fingerprint.nan_to_num(0.0, 0.0, 0.0)) for fingerprint in fingerprints)

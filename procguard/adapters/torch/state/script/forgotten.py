@@ -10,7 +10,6 @@ import logging
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from types import FrameType, FunctionType, ModuleType
 from typing import Any
@@ -28,6 +27,8 @@ from procguard.adapters.torch.state.graph import getter_of
 from procguard.adapters.torch.state.signatures import is_dense
 from procguard.adapters.torch.state.values import SCALARS
 from procguard.arrays.dtensors import local
+from procguard.containment.causes import reading_script_objects
+from procguard.containment.parts import WARNINGS
 from procguard.system.logs import once_per_console
 
 DEPTH_MAX = 3
@@ -58,6 +59,7 @@ class _Suspect:
     changes_to_ignore: int
 
 
+@WARNINGS.methods
 class ForgottenState:
     """Watches the script's schedulers, optimizers, modules and generators that are not saved.
 
@@ -75,7 +77,7 @@ class ForgottenState:
     def step_ended(self, loaders: Iterable[Any] = ()) -> None:
         self._steps += 1
         is_search_due, self._is_search_due = self._is_search_due, False
-        with suppress(Exception):  # an unusual object must not end a healthy job
+        with reading_script_objects():
             if is_search_due:
                 self._search([*self._given, *loaders])
             if is_search_due or self._steps.bit_count() == 1:
@@ -88,7 +90,7 @@ class ForgottenState:
         """
         self._epochs += 1
         self._is_search_due |= self._epochs.bit_count() == 1
-        with suppress(Exception):  # as in ``step_ended``
+        with reading_script_objects():
             self._compare()
 
     def _search(self, given: list[Any]) -> None:

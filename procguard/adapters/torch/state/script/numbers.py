@@ -7,12 +7,12 @@ They are not restored: ``Session`` only prints a line about them after a resume.
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 
 import numpy as np
 import torch
 
 from procguard.adapters.torch.state.script.walk import script_variables
+from procguard.containment.causes import reading_script_objects
 from procguard.system.text import join_names
 
 DEPTH_MAX = 2
@@ -105,7 +105,7 @@ def _read() -> dict[str, str]:
     None counts as a number, because a best score often begins with it. A GPU is never read.
     """
     numbers = {}
-    with suppress(Exception):  # an unusual object must not end a healthy job
+    with reading_script_objects():
         for variable in script_variables(DEPTH_MAX, VARIABLES_MAX, FRAMEWORKS):
             value = variable.value
             kind = type(value)
