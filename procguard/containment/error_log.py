@@ -14,7 +14,7 @@ import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 
-from .causes import PACKAGE, entries_of, is_own
+from .causes import PACKAGE, entries_of, is_internal, is_own
 
 DIRECTORY_VARIABLE = "PROCGUARD_ERROR_DIR"
 HEADLINE = "ProcGuard had an internal error"
@@ -51,6 +51,12 @@ def record(error: BaseException, part: str, loss: str) -> None:
     with suppress(OSError), open(note, "w", encoding="utf-8", errors="backslashreplace") as file:
         file.write(reported[key])
     _log.warning("%s", reported[key])
+
+
+def record_if_internal(error: BaseException, part: str, loss: str) -> None:
+    """Like ``record``, for a handler that also receives the errors of the script or the system."""
+    if is_internal(error):
+        record(error, part, loss)
 
 
 def lines_by_part() -> dict[str, str]:

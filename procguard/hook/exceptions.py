@@ -23,10 +23,10 @@ from .exit_calls import EXIT_FUNCTIONS, ExitFunction
 from .locations import is_installed
 
 if TYPE_CHECKING:
-    from procguard.containment import causes, error_log
+    from procguard.containment import causes, error_log, parts
     from procguard.system import stacks
 else:
-    from . import causes, error_log, stacks
+    from . import causes, error_log, parts, stacks
 
 CHAIN_MAX = 8
 RECENT_S = 60.0
@@ -128,6 +128,7 @@ class ExceptionLog:
         finally:
             self._reentrancy_guard.is_set = False
 
+    @parts.DIAGNOSIS.function()
     def _log(self, error: Any, thread: str = "") -> None:
         if (
             getattr(self._reentrancy_guard, "is_set", False)
@@ -135,7 +136,7 @@ class ExceptionLog:
             or not isinstance(error, Exception)
         ):
             return
-        with suppress(Exception):  # never break the script's own logging
+        with causes.reading_script_objects():
             files = (frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
             # Libraries also format exceptions that they handle internally. Record an exception only if its
             # traceback includes user code or it terminated a thread.

@@ -19,10 +19,15 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .locations import is_installed
 from .patches import defining_module, foreign_code
+
+if TYPE_CHECKING:
+    from procguard.containment import parts
+else:
+    from . import parts
 
 STANDARD_LIBRARY = getattr(sys, "stdlib_module_names", ())
 STARTUP_MODULES = ("sitecustomize", "usercustomize")
@@ -64,6 +69,10 @@ class ImportLog:
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, paths: object = None, target: object = None) -> None:
+        with parts.STANDBY:
+            self._record(name)
+
+    def _record(self, name: str) -> None:
         if self._detect_seed() or self._raw_environment() != self._last_environment or sys.path != self._path:
             self._last_environment = self._raw_environment().copy()
             self._path = sys.path[:]

@@ -36,9 +36,10 @@ from .gpus.blocking import NcclBlocking
 from .locations import is_installed
 
 if TYPE_CHECKING:
+    from procguard.containment import causes, parts
     from procguard.system import stacks
 else:
-    from . import stacks
+    from . import causes, parts, stacks
 
 LOCK_TIMEOUT_S = 5.0
 DUMP_CACHE_S = 10.0
@@ -249,12 +250,13 @@ class Inspector:
                 "has_left": "0" in (groups or {}) and not self._recorder.is_initialized(),
             }
 
+    @parts.DIAGNOSIS.function(even_if_off=True)
     def _record_uncaught(self, error: BaseException | None) -> None:
         if self._has_recorded or os.getpid() != self._pid or not isinstance(error, Exception):
             return
         self._has_recorded = True
         self._uncaught = error
-        with suppress(Exception):  # a failure to write the files must not hide the traceback
+        with causes.reading_script_objects():  # a failure to write the files must not hide the traceback
             # The script's @record decorator (torchelastic) may already have written the error file.
             if self._error_file and not os.path.exists(self._error_file):
                 text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
@@ -265,15 +267,16 @@ class Inspector:
 
     def _failed_state(self, error: BaseException | None) -> dict[str, Any]:
         state = self._collectives(with_stacks=True)
-        with suppress(Exception):
+        with causes.reading_script_objects():
             state["exception"] = self._exceptions.describe(error, "uncaught")
         return state
 
+    @parts.DIAGNOSIS.function(even_if_off=True)
     def _record_exit(self, *, is_os_exit: bool) -> None:
         """Save the worker's state at exit. Skips the collectives on ``os._exit``, which must not block."""
         if not self._has_recorded:
             self._has_recorded = True
-            with suppress(Exception):
+            with causes.reading_script_objects():
                 state = {"is_exiting": True, **self._exceptions.latest(None, is_exiting=True)}
                 state |= self._watchdog_exit_state() if is_os_exit else self._collectives(with_stacks=False)
                 _write(f"{self._path}.json", state)

@@ -140,7 +140,7 @@ class Monitor:
                 channel.send(connection, self._waits.take())
             elif request == "stacks":
                 channel.send(connection, [self._inspector.batches_loaded(), self._inspector.thread_stacks()])
-            elif self._imports:
+            elif self._imports and not parts.STANDBY.has_failed:  # an incomplete log is not safe to repeat
                 imports = self._imports
                 channel.send(connection, imports.count if request == "import count" else imports.report())
 

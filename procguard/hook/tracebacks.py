@@ -22,9 +22,9 @@ from .joining import USAGE
 from .locations import is_installed
 
 if TYPE_CHECKING:
-    from procguard.containment import causes, error_log
+    from procguard.containment import error_log
 else:
-    from . import causes, error_log
+    from . import error_log
 
 LOG_NAME = "traceback.log"
 SUFFIX = ".error"
@@ -53,8 +53,7 @@ def install(prefix: str, launchers_python: str | None = None) -> None:
                 )
                 return
         previous(kind, error, trace)
-        if causes.is_internal(error):
-            error_log.record(error, "training", "a worker has failed")
+        error_log.record_if_internal(error, "training", "a worker has failed")
         # The prefix ends with the local rank. Only one worker prints the hint, since all lack the module.
         is_first = prefix.endswith("/0") and is_worker
         if isinstance(error, ModuleNotFoundError) and sys.executable == launchers_python and is_first:

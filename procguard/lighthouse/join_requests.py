@@ -79,6 +79,7 @@ class JoinRequests:
         job = self._members.jobs.get(hello.job_id)
         if job is None:
             job = Job(hello.job_id, self._min_replicas(hello), self._options.health.stall_timeout_s)
+            job.observing = self._outbox.observing
             self._members.jobs[hello.job_id] = job
         self._admit(peer, hello, job, now)
 

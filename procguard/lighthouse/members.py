@@ -18,6 +18,7 @@ alive again, ``member_list`` ends them, and ``quorum.requests`` stores their req
 from __future__ import annotations
 
 from collections import deque
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import InitVar, dataclass, field
 from enum import Enum, auto
 from math import inf
@@ -358,6 +359,8 @@ class Job:
         self.members: dict[str, Member] = {}
         self.notices = NoticeLog()
         self.incidents = IncidentLog()
+        self.observing: AbstractContextManager[None] = nullcontext()
+        """See ``Outbox.observing``."""
         self.health = JobHealth(Progress(stall_timeout_s))
         self.launch: Launch[Member] | None = None
         """The latest launch. A launch is one run of the job, including all replica restarts."""
@@ -406,10 +409,11 @@ class Job:
         progress = self.health.progress
         if step > progress.step and progress.has_started:
             progress.record_step(step, now)
-            if self.is_quorum_restored and not self.feed(now).has_quorum:
-                self._describe_restored_quorum(step, now)
-            else:
-                self.feed(now).commit(step, progress.full_size, now)
+            with self.observing:
+                if self.is_quorum_restored and not self.feed(now).has_quorum:
+                    self._describe_restored_quorum(step, now)
+                else:
+                    self.feed(now).commit(step, progress.full_size, now)
             self.health.dropout = None  # the job has recovered from the last loss of a replica
 
     def _describe_restored_quorum(self, step: int, now: float) -> None:

@@ -26,6 +26,7 @@ from math import inf
 from typing import NamedTuple
 
 from procguard.system.kernel_calls import eventfd, eventfd_read, eventfd_write
+from procguard.system.threads import report_background_error
 
 _log = logging.getLogger(__name__)
 
@@ -165,5 +166,6 @@ class EventLoop:
     def _run_one(self, call: Call) -> None:
         try:
             call()
-        except Exception:  # noqa: BLE001 - log the bug and keep the loop running
+        except Exception as error:  # noqa: BLE001 - log the bug and keep the loop running
             _log.exception("Internal error in an event loop callback; please report this bug")
+            report_background_error(error)

@@ -27,9 +27,26 @@ _log = logging.getLogger(__name__)
 
 def start_thread(name: str, target: Callable[..., object], *arguments: object) -> threading.Thread:
     """Start a daemon thread that inherits the caller's context variables, such as ``log_prefix``."""
-    thread = threading.Thread(target=copy_context().run, args=(target, *arguments), name=name, daemon=True)
+    thread = threading.Thread(
+        target=copy_context().run, args=(_run_thread, target, *arguments), name=name, daemon=True
+    )
     thread.start()
     return thread
+
+
+def report_background_error(error: Exception) -> None:
+    """Report an error that no caller will see, if it is ProcGuard's own."""
+    from procguard.containment import error_log  # a monitor process must start quickly
+
+    error_log.record_if_internal(error, "background", "a background task has failed")
+
+
+def _run_thread(target: Callable[..., object], *arguments: object) -> None:
+    try:
+        target(*arguments)
+    except Exception as error:
+        report_background_error(error)
+        raise
 
 
 class JobRunner(Protocol):
@@ -73,8 +90,9 @@ class JobThread:
         while (job := self._jobs.get()) is not None and not self._is_canceled:
             try:
                 job()
-            except Exception:  # noqa: BLE001 - log the bug and run the next job
+            except Exception as error:  # noqa: BLE001 - log the bug and run the next job
                 _log.exception("Internal error; please report this bug")
+                report_background_error(error)
             del job  # release the finished job before waiting for the next one
 
 

@@ -26,7 +26,7 @@ from stress.inject.sites import OBSERVES, Outcome, Site, problem_of, training_pr
 def main(
     *, names: tuple[str, ...], count: int, seed: int | None, match: str, lists: bool, timeout: float
 ) -> None:
-    """Inject errors into ProcGuard's own functions. Exits with 1, and keeps the logs, if a job ends wrongly."""
+    """Inject errors into ProcGuard's own functions. If a job ends wrongly, keep the logs and exit with 1."""
     seed = random.randrange(10**6) if seed is None else seed
     directory = Path(tempfile.mkdtemp(prefix="inject-"))
     click.echo(f"Seed {seed}, in {directory}")

@@ -58,14 +58,14 @@ class Runner:
             text=True,
         )
 
-    def run(self, name: str, site: Site | None = None, *, is_reference: bool = False) -> Outcome:
-        """Make ``site`` raise. Without one, the outcome lists all sites that the job has reached."""
+    def run(self, name: str, *sites: Site, is_reference: bool = False) -> Outcome:
+        """Make ``sites`` raise. Without any, the outcome lists all sites that the job has reached."""
         directory = self._directory / str(next(self._numbers))
         directory.mkdir()
         self.last_directory = directory
         for file in ("sites.jsonl", "steps.jsonl"):
             (directory / file).touch()
-        plan = {"log": str(directory / "sites.jsonl"), "site": site._asdict() if site else None}
+        plan = {"log": str(directory / "sites.jsonl"), "sites": [site._asdict() for site in sites]}
         request = {
             "directory": str(directory),
             "nodes": JOBS[name].nodes,

@@ -1,6 +1,6 @@
 """Runs at the entry of each function of the instrumented package. Uses only the standard library.
 
-``INJECT`` holds a log's path and the fields of a ``Site``. Without a site, every function is logged once.
+``INJECT`` holds a log's path and the sites to fail. Without any, every function is logged once.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Probe:
         """Read the environment. A forked worker calls this again."""
         plan = json.loads(os.environ.get("INJECT", "{}"))
         self._log = plan.get("log")
-        self._site = plan.get("site")
+        self._sites = {site["function"]: site for site in plan.get("sites", ())}
         self._logged: set[tuple[str, str]] = set()
         self._scopes = ["everywhere"]
         if os.environ.get("REPLICA_GROUP_ID", os.environ.get("RANK")) == "1":
@@ -41,8 +41,8 @@ class Probe:
         self._boundaries.entered.pop()
 
     def should_fail(self, function: str) -> bool:
-        site = self._site
-        if not self._log or (site and site["function"] != function):
+        site = self._sites.get(function)
+        if not self._log or (self._sites and not site):
             return False
         entered = self._boundaries.entered
         part, kind = entered[-1] if entered else ("", "")

@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
+from procguard.containment.error_log import HEADLINE
 from stress.nemesis import account, processes
 from stress.nemesis.directory import Directory, publish
 from stress.nemesis.hosts import base_environment
@@ -116,6 +117,7 @@ class ObservedJob(ABC):
         """Compare the last lines, the report and the metrics with ``record.failures``."""
         record, last_lines = self.record, account.in_console(console)
         self.check(last_lines, "no node has printed that the job finished")
+        self.check(HEADLINE not in console, HEADLINE)
         if is_partial or any(each.relaunched for each in record.episodes):
             # Only the report covers the earlier launches.
             steps = {each.step for each in (*last_lines, *record.accounts)}

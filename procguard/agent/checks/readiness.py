@@ -11,6 +11,7 @@ import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
 
+from procguard.containment.parts import NODE_CHECKS
 from procguard.process.command_runner import CommandRunner
 
 _log = logging.getLogger(__name__)
@@ -81,6 +82,7 @@ class GpuMemory:
         self._clock = clock
         self._baseline_mib: dict[str, int] | None = None
 
+    @NODE_CHECKS.function(even_if_off=True)
     def await_free(self) -> None:
         """Wait, with a timeout, for usage to return to the baseline. The first call records the baseline."""
         if not self._command:

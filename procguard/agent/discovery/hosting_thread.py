@@ -54,7 +54,7 @@ from procguard.snapshots.storage.locations import BucketUrl, Location, locate
 from procguard.system.files import replace_file
 from procguard.system.logs import printable
 from procguard.system.network.addresses import LOOPBACK, reachable_address
-from procguard.system.threads import JobThread
+from procguard.system.threads import JobThread, report_background_error
 from procguard.system.wakeup import Wakeup
 from procguard.transport import address_file
 from procguard.transport.zmq.keys import MemberKeys
@@ -264,6 +264,7 @@ class HostingThread:
                 self._wait()
         except Exception as error:  # noqa: BLE001 - raised on the main thread by ``check``
             _log.exception("Internal error; please report this bug")
+            report_background_error(error)
             self.state.error = ProcGuardError(f"cannot track the job's lighthouse: {error}")
         finally:
             for address, (observer, _) in self._connections.items():

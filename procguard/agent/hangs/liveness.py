@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from procguard.agent.hangs.detector import HangDetector
 from procguard.agent.hangs.timers import StuckWorkers, Timer, Timers
-from procguard.containment.parts import DIAGNOSIS
+from procguard.containment.parts import DIAGNOSIS, HANG_DETECTION
 from procguard.errors import ProtocolError, StateError, UsageError
 from procguard.process.health.events import Reported
 from procguard.process.health.notify_socket import NotifySocket, socket_path
@@ -79,7 +79,8 @@ class SharedDetector:
 
     def __enter__(self) -> HangDetector:
         self._lock.acquire()
-        self._detector.advance(self._clock())
+        with HANG_DETECTION:
+            self._detector.advance(self._clock())
         return self._detector
 
     def __exit__(self, *_: object) -> None:
@@ -141,11 +142,13 @@ class Liveness:
         if port := environment.get(health_port.PORT_ENV_VAR):
             stack.callback(health_port.HealthPort(port, self.get_idle_s).close)
 
+    @HANG_DETECTION.function(even_if_off=True)
     def begin_round(self) -> None:
         """Discard the previous workers' timers. Call this before starting or restarting the workers."""
         if self._loop:
             self._loop.call_soon(self._timers.clear)
 
+    @HANG_DETECTION.function(even_if_off=True)
     def flush(self) -> None:
         """Wait for the reports that the workers sent just before they exited."""
 
@@ -156,6 +159,7 @@ class Liveness:
         if self._loop:
             futures.wait([self._loop.submit(read)], FLUSH_TIMEOUT_S)
 
+    @HANG_DETECTION.function(even_if_off=True)
     def check(self, pids: Mapping[int, int]) -> None:
         """Record that the agent is responsive, and check its running workers for uninterruptible sleep.
 
@@ -197,6 +201,7 @@ class Liveness:
 
     # --- Event loop callbacks ---
 
+    @HANG_DETECTION.function(even_if_off=True)
     def _after_iteration(self) -> None:
         assert self._loop is not None
         now = time.monotonic()
@@ -212,12 +217,14 @@ class Liveness:
         self._next_timer_in_s = self._timers.next_deadline() - time.time()
         self._loop.call_at("poll", min(self._poll_at, now + self._next_timer_in_s), lambda: None)
 
+    @HANG_DETECTION.function(even_if_off=True)
     def _read_socket(self) -> None:
         for event in (event for datagram in self._socket.receive() for event in datagram.events):
             if isinstance(event, Reported):
                 with self._hangs as detector:
                     detector.on_report(replace(event.report, pid=event.pid))  # the PID as the agent sees it
 
+    @HANG_DETECTION.function(even_if_off=True)
     def _read_pipe(self, fd: int) -> None:
         *lines, unread = (self._partial_line + os.read(fd, READ_BYTES)).split(b"\n")
         self._partial_line = unread[-select.PIPE_BUF :]

@@ -20,7 +20,6 @@ from procguard.agent.link import STDERR_FD, GroupLink
 from procguard.agent.plan import GroupPlacement, JobPlan
 from procguard.agent.workers.environment import VISIBLE_DEVICES
 from procguard.containment import error_log
-from procguard.containment.causes import is_internal
 from procguard.env import Address
 from procguard.errors import ChildFailedError, ProcGuardError, SignalException
 from procguard.exit_codes import DONE, FAILED, SIGNAL_BASE, code_for
@@ -103,8 +102,7 @@ class GroupThread:
             code = code_for(error)
         except Exception as error:  # noqa: BLE001 - the launcher restarts this group alone
             self._print(traceback.format_exc().rstrip())
-            if is_internal(error):
-                error_log.record(error, "launcher", "the agent of a replica has failed")
+            error_log.record_if_internal(error, "launcher", "the agent of a replica has failed")
             text = f"raised {type(error).__name__}"
         finally:
             self._end(code, text)

@@ -22,6 +22,7 @@ _log = logging.getLogger(__name__)
 POLL_S = 2.0
 
 
+@STATUS.methods
 class StopListener:
     """Polls for the request's file on its own thread, so that a hung directory blocks nothing else.
 
@@ -33,10 +34,11 @@ class StopListener:
         request: the operator and the reason, once a request has arrived.
     """
 
+    request = ""
+
     def __init__(
         self, directory: Callable[[], str], file: str, on_request: Callable[[], None] = lambda: None
     ) -> None:
-        self.request = ""
         self._directory = directory
         self._file = file
         self._on_request = on_request
@@ -46,6 +48,7 @@ class StopListener:
     def close(self) -> None:
         self._closed.set()
 
+    @STATUS.function(even_if_off=True)
     def _listen(self) -> None:
         while not self._closed.wait(POLL_S):
             if directory := self._directory():

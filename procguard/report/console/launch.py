@@ -197,6 +197,7 @@ class LaunchConsole:
             self._summary = recorder.finish(self._outcome(exit_code), awaits_writer=not self.has_left)
         self.on_report_finished(recorder, self._outcome(exit_code))
 
+    @CONSOLE.function(even_if_off=True)
     def close(self, exit_code: int) -> None:
         """Log the last line, if there was a first one."""
         with CONSOLE:

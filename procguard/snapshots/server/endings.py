@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
+from procguard.containment.parts import SNAPSHOTS
 from procguard.errors import ProcGuardError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import ENDED_FILE
@@ -47,6 +48,7 @@ class Endings:
             _add_dcp_metadata(CheckpointDirectory(path), step, on_progress)
 
 
+@SNAPSHOTS.function()
 def _add_dcp_metadata(directory: CheckpointDirectory, step: int, on_progress: Callable[[], None]) -> None:
     try:
         if step in directory.steps() and directory.lacks_dcp_files(step):

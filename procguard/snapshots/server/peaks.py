@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
+from procguard.containment.parts import SNAPSHOTS
 from procguard.snapshots.memory import anonymous_bytes, peak_file
 from procguard.system.threads import start_thread
 
@@ -53,6 +54,7 @@ class MemoryPeaks:
             self._wakeup.wait(min(max(pause_s, PAUSE_S_MIN), PAUSE_S_MAX))
             self._wakeup.clear()
 
+    @SNAPSHOTS.function()
     def _sample(self, workers: set[tuple[str, int]]) -> None:
         for socket_path, pid in self._peaks.keys() - workers:
             del self._peaks[socket_path, pid]

@@ -78,9 +78,14 @@ def bug(*_):
     raise KeyError("a bug")
 
 
-def assert_bug_is_logged(caplog):
-    (record, *_) = until(lambda: [each for each in caplog.records if each.levelno == logging.ERROR])
-    assert record.exc_info[0] is KeyError
+@pytest.fixture
+def assert_bug_is_logged(internal_errors):
+    def check(caplog):
+        until(lambda: "ProcGuard had an internal error (KeyError at " in caplog.text)
+
+    yield check
+    texts = internal_errors()
+    assert texts and all("KeyError: a bug" in text for text in texts)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +134,9 @@ def test_a_directory_whose_name_is_not_utf_8_is_accepted(tmp_path, caplog):
         Node(stack, tmp_path / os.fsdecode(b"caf\xe9")).assert_snapshot_is_kept()
 
 
-def test_a_bug_in_an_update_is_logged_and_the_worker_stays_connected(node, caplog, monkeypatch):
+def test_a_bug_in_an_update_is_logged_and_the_worker_stays_connected(
+    assert_bug_is_logged, node, caplog, monkeypatch
+):
     monkeypatch.setattr(SnapshotStore, "record_earlier_steps", bug)
     channel.send(node.worker, {"earlier": 3})
     node.assert_worker_is_served()
@@ -138,7 +145,7 @@ def test_a_bug_in_an_update_is_logged_and_the_worker_stays_connected(node, caplo
 
 
 def test_a_bug_in_a_request_is_logged_and_the_worker_gets_an_error_instead_of_waiting(
-    node, caplog, monkeypatch
+    assert_bug_is_logged, node, caplog, monkeypatch
 ):
     with monkeypatch.context() as patch, closing(SnapshotClient(node.path)) as client:
         patch.setattr(MirrorService, "end_session", bug)
@@ -148,7 +155,7 @@ def test_a_bug_in_a_request_is_logged_and_the_worker_gets_an_error_instead_of_wa
     node.assert_snapshot_is_kept()
 
 
-def test_a_bug_in_one_write_does_not_prevent_later_ones(node, caplog, monkeypatch):
+def test_a_bug_in_one_write_does_not_prevent_later_ones(assert_bug_is_logged, node, caplog, monkeypatch):
     monkeypatch.setattr(writer, "OTHER_WRITER_S", 0.01)
     with monkeypatch.context() as patch:
         patch.setattr(writer, "check_owner", bug)
@@ -157,7 +164,9 @@ def test_a_bug_in_one_write_does_not_prevent_later_ones(node, caplog, monkeypatc
     until(lambda: node.server.save() or CheckpointDirectory(node.directory).steps())
 
 
-def test_a_bug_with_one_directory_does_not_lose_the_snapshot_of_another(node, tmp_path, caplog, monkeypatch):
+def test_a_bug_with_one_directory_does_not_lose_the_snapshot_of_another(
+    assert_bug_is_logged, node, tmp_path, caplog, monkeypatch
+):
     node.start_worker(tmp_path / "second")
     snapshots = SnapshotStore.snapshots
     monkeypatch.setattr(

@@ -85,6 +85,10 @@ class Protection:
         self._backoff = Backoff()
         self._caveat = ""
 
+    @property
+    def awaits_first_snapshot(self) -> bool:
+        return self._rehearsal is _Rehearsal.PENDING
+
     def skips_step(self) -> bool:
         """Return whether this step saves nothing. A failed snapshot takes time, and usually fails again."""
         return self._backoff.skips_step()

@@ -376,6 +376,10 @@ class Snapshotter:
         slot = None if snapshot is None else snapshot.buffer.slot
         is_copied = may_save and (buffer is None or snapshot is not None)
         self.just_saved = Saved(part.snapshot, slot, decision.write_checkpoint and is_copied, part.chunks)
+        # The job is called protected only once its first snapshot is complete.
+        if snapshot is not None and self._protection is not None and self._protection.awaits_first_snapshot:
+            self.wait()
+            return self._pool.newest is snapshot
         return is_copied
 
     # --- on request ---------------------------------------------------------------------------------

@@ -116,7 +116,6 @@ class ManagerCheckpoints:
         if not self.snapshots.outlives_process:
             self.ctrl_c.install()
         script_exit.watch()
-        script_exit.watch_raised_exits()
         atexit.register(self._at_exit)
         # This process can resume, so have the launcher restart it if it hangs. With peers, the user can opt
         # out with ``progress_timeout=None``. Without peers, None is just the default.

@@ -43,6 +43,7 @@ from procguard.adapters.torch.replicas.setup.options import DEFAULT_TIMEOUT, Set
 from procguard.arrays.complex_views import as_real
 from procguard.arrays.dtensors import is_dtensor
 from procguard.client.membership.lone_membership import has_rendezvous_lighthouse
+from procguard.client.script_exit import script_exit
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
@@ -184,10 +185,17 @@ class ReplicaBuilder:
         optimizers: Sequence[Any],
         essential: Sequence[str],
         epoch: Callable[[], int] | None,
+        *,
+        may_stay_open: bool = False,
     ) -> bool:
-        """Enable checkpoints and ``verify_heals``, and load the state. Returns whether a peer had it."""
+        """Enable checkpoints and ``verify_heals``, and load the state. Returns whether a peer had it.
+
+        ``may_stay_open`` means that the script may exit without ``manager.shutdown()``, unlike a Trainer.
+        """
         if manager.has_checkpoints:
             manager.start_checkpoints(state)
+            if may_stay_open:
+                script_exit.watch_raised_exits()
         # ``essential`` names the state whose difference after a heal is an error instead of a warning.
         manager.verify_heals(state.model.model, optimizers, essential, epoch)
         manager.start_gradient_checks(

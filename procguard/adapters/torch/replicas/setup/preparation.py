@@ -188,7 +188,7 @@ def prepare(
         saved = ModelState(whole, saved_optimizer, builder.all_ranks)
         # ``saved`` already checkpoints the ``covered`` parts. Mapping them to None prevents a second copy.
         state = ManagerState(saved, sampler, dict.fromkeys(covered))
-        builder.start(manager, state, optimizers, sorted(manager.own_parts), epoch)
+        builder.start(manager, state, optimizers, sorted(manager.own_parts), epoch, may_stay_open=True)
         # After a resume, the rest of the script's setup runs again. The first step undoes what it changes.
         builder.keep_resumed_state(manager, optimizers, manager.script_parts)
         if manager.current_step():

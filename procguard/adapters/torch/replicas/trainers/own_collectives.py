@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch import internals
+from procguard.containment.parts import WARNINGS
 from procguard.system.logs import once_per_console
 
 COLLECTIVES = (
@@ -53,8 +54,9 @@ class OwnCollectives:
     def _watched(self, original: Callable[..., Any], name: str) -> Callable[..., Any]:
         @wraps(original)
         def collective(*args: Any, **kwargs: Any) -> Any:
-            if not (torch.compiler.is_compiling() or self._has_warned):
-                self._warn_if_own(name)
+            if not (torch.compiler.is_compiling() or self._has_warned) and WARNINGS.is_on:
+                with WARNINGS:  # a wrapper's frame would pass for the caller
+                    self._warn_if_own(name)
             return original(*args, **kwargs)
 
         return collective
