@@ -67,7 +67,7 @@ def test_a_contained_error_fails_the_selftest(tmp_path, monkeypatch):
     job = selftest.Job(tmp_path / "job", deadline=time.monotonic() + 600)
     script = "from procguard.containment.parts import WARNINGS\nWARNINGS.call(divmod, 1, 0)"
     (tmp_path / "buggy.py").write_text(script)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(selftest.JobFailed, match=HEADLINE):
         job.describe_machine()
     assert "ZeroDivisionError: " in job.log()

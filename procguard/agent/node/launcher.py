@@ -34,6 +34,7 @@ from procguard.agent.status.collector import FactCollector
 from procguard.agent.status.stop_listener import terminate_launcher
 from procguard.agent.workers.safe_packages import preloaded
 from procguard.agent.workers.standby import Standby
+from procguard.containment.parts import CONSOLE
 from procguard.env import Address, TrainerSettings
 from procguard.errors import ConfigError, SignalException
 from procguard.exit_codes import DO_NOT_RETRY, DONE
@@ -230,6 +231,7 @@ def _exit_or_resume(
     return code
 
 
+@CONSOLE.function(even_if_off=True)
 def _print_first_line(plan: JobPlan, console: LaunchConsole, address: Address, *, is_serving: bool) -> None:
     where = socket.gethostname() if plan.max_nodes == 1 else f"{plan.max_nodes} nodes"
     text = f"Running {os.path.basename(plan.script[0])} with {counted(plan.replicas, 'replica')} on {where}"

@@ -469,7 +469,8 @@ def test_a_snapshot_is_not_affected_by_in_place_changes_during_the_next_forward_
         return model, torch.optim.SGD(model.parameters(), 0.01)
 
     monkeypatch.setattr(background, "is_worth_overlapping", lambda _: True)
-    has_computed, seal = threading.Semaphore(0), copying.Copier._seal
+    # ``end_step`` itself waits for the first snapshot, before it calls the job protected.
+    has_computed, seal = threading.Semaphore(1), copying.Copier._seal
     monkeypatch.setattr(copying.Copier, "_seal", lambda *each: has_computed.acquire() and seal(*each))
     model, optimizer = build()
     with pytest.raises(Crash), Checkpointer(tmp_path, model, optimizer, snapshot_every=1) as checkpointer:
@@ -477,7 +478,7 @@ def test_a_snapshot_is_not_affected_by_in_place_changes_during_the_next_forward_
             expected = {key: value.clone() for key, value in model.state_dict().items()}
             optimizer.zero_grad()
             model(torch.arange(4)).pow(3).sum().backward()
-            if step:
+            if step > 1:
                 has_computed.release()
             if step == 6:
                 raise Crash

@@ -38,7 +38,6 @@ class Retries:
     Attributes:
         saved_step: the newest such step. After a resume, ``Snapshotter`` sets it.
         pending_step: the step whose outcome the next vote brings. ``Snapshotter`` sets it.
-        is_failing: whether the user was last told that the job is unprotected.
     """
 
     def __init__(self, console: JobConsole, topic: str, subject: str) -> None:
@@ -49,34 +48,35 @@ class Retries:
         self.backoff = Backoff()
         self.saved_step = 0
         self.pending_step: int | None = None
-        self.is_failing = False
+        self._is_failing = False
 
     def observe(self, agreed: Vote) -> None:
+        is_saved = False
+        if self.pending_step is not None and not (agreed.copy_failed or agreed.lacks_memory):
+            is_saved = True
+            self.saved_step = self.pending_step
         if agreed.has_internal_error:
             self._failed()
-        elif self.pending_step is not None and not (
-            agreed.copy_failed or agreed.lacks_memory or agreed.is_withheld
-        ):
-            self._succeeded(self.pending_step)
+        elif is_saved and not agreed.is_withheld:
+            self._succeeded()
         self.pending_step = None
 
     def _failed(self) -> None:
         if self.pending_step is not None:
             self.backoff.failed()
-        if not self.is_failing:
-            self.is_failing = True
+        if not self._is_failing:
+            self._is_failing = True
             self._console.warn(
                 self._topic,
                 f"{self._subject} is unprotected since step {self.saved_step}, because ProcGuard fails to "
                 "save it. It tries again at growing intervals.",
             )
 
-    def _succeeded(self, step: int) -> None:
-        self.saved_step = step
+    def _succeeded(self) -> None:
         self.backoff.succeeded()
-        if self.is_failing or not self._has_succeeded:  # an earlier attempt may have warned
+        if self._is_failing or not self._has_succeeded:  # an earlier attempt may have warned
             self._console.withdraw(self._topic)
-        if self.is_failing:
-            self._console.show(f"{self._subject} is saved again, since step {step}.")
-        self.is_failing = False
+        if self._is_failing:
+            self._console.show(f"{self._subject} is saved again, since step {self.saved_step}.")
+        self._is_failing = False
         self._has_succeeded = True

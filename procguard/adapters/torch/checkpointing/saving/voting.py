@@ -81,7 +81,9 @@ class Voter:
         """
         vote = SNAPSHOTS.call(self._own_vote, step, is_writer=is_writer, wants_stop=wants_stop)
         self.serial = self._num_votes + 1
-        self._cast(vote or Vote(wants_stop=wants_stop, is_withheld=True, has_internal_error=True))
+        self._cast(
+            vote or self._failures._replace(wants_stop=wants_stop, is_withheld=True, has_internal_error=True)
+        )
 
     def _own_vote(self, step: int, *, is_writer: bool, wants_stop: bool) -> Vote:
         self._pool.record_step()

@@ -16,16 +16,20 @@ from procguard.adapters.torch import Checkpointer
 from procguard.adapters.torch.checkpointing.snapshotter import Snapshotter
 from procguard.adapters.torch.one_world.nan.rules import Continue, GoBack, Incident, NanRules
 from procguard.snapshots.directory import CheckpointDirectory
-from tests.adapters.torch.one_world.in_launcher import Crash, server  # noqa: F401
+from tests.adapters.torch.one_world.in_launcher import server  # noqa: F401
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.slow
 
 
+class Exited(BaseException):
+    """Stands in for ``os._exit``, which no handler of errors can intercept."""
+
+
 @pytest.fixture
 def launcher(request, monkeypatch):
     def exit_worker(code):
-        raise Crash
+        raise Exited
 
     def answer(reason):
         running.reasons.append(reason)
@@ -43,7 +47,7 @@ def train(directory, faults, snapshot_every=1, spoils_momentum_at=None, last_ste
     model = nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
     first = None
-    with suppress(Crash), Checkpointer(directory, model, optimizer, snapshot_every=snapshot_every) as saver:
+    with suppress(Exited), Checkpointer(directory, model, optimizer, snapshot_every=snapshot_every) as saver:
         first = saver.step
         for step in range(first + 1, last_step + 1):
             optimizer.zero_grad()
@@ -135,7 +139,7 @@ def test_a_repeated_step_shows_whether_the_nan_began_in_this_ranks_backward_pass
         launcher.begin_attempt(has_buffers=True, retries_nan=retries_nan)
         model = nn.Linear(4, 4)
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        with suppress(Crash), Checkpointer(tmp_path, model, optimizer, snapshot_every=4) as saver:
+        with suppress(Exited), Checkpointer(tmp_path, model, optimizer, snapshot_every=4) as saver:
             for step in range(saver.step + 1, 13):
                 optimizer.zero_grad()
                 model(
