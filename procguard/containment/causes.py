@@ -95,6 +95,7 @@ def _has_outside_cause(error: BaseException) -> bool:
     return (
         isinstance(error, (OSError, MemoryError, RecursionError, ImportError, StopIteration, Warning))
         or _is_a(error, "procguard.errors", "ProcGuardError")
+        or _is_a(error, "msgspec", "DecodeError")
         or _is_a(error, "torch.cuda", "OutOfMemoryError")
         # An error that was stored without its frames shows only where it was raised again.
         or _is_a(error.__cause__, "procguard.errors", "Origin")

@@ -64,9 +64,11 @@ from procguard.agent.workers.warm_policy import uses_standby
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import Round
 from procguard.client.rendezvous.standalone import StandaloneRendezvous
-from procguard.containment import parts
+from procguard.containment import error_log, parts
+from procguard.containment.causes import is_internal
 from procguard.env import CHECKPOINT_DIR
 from procguard.errors import LighthouseUnreachable, NodeUnfit, RendezvousTimeout, SignalException, UsageError
+from procguard.exit_codes import FAILED
 from procguard.process.events import WorkerEnded, WorkerStarted
 from procguard.process.exits import ExitKind
 from procguard.process.stop_signals import stop_signals
@@ -221,6 +223,7 @@ class GroupLoop:
             self._console.recorder = stack.enter_context(
                 recording(str(CHECKPOINT_DIR.read(self._link.environment) or ""), state.is_writer)
             )
+            stack.push(self._report_crash)
         exchange_values = getattr(self._rendezvous, "exchange_values", None)
         self._monitor = WorkerMonitor(
             plan, state, self._hang_detector, directory, exchange_values, events, post, self._link, stack
@@ -251,6 +254,13 @@ class GroupLoop:
         if uses_standby(plan):
             parts.STANDBY.call(self._runner.use_standby, self._standby, self._preload or (), stack)
         return record
+
+    def _report_crash(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        """If an internal error ends this agent, add it to the report before that is closed."""
+        if error is not None and is_internal(error):
+            error_log.record(error, "launcher", "this launcher has to exit")
+            self._console.has_left = self._console.has_peers
+            self._console.finish_report(FAILED)
 
     def _begin(self, record: RunRecord | None) -> None:
         """Adopt the workers of the crashed agent that left ``record``, or else join the first round."""
@@ -441,6 +451,8 @@ class GroupLoop:
                 self._save_mirrors(event)
                 self._step(event)
                 self._monitor.reporter.note_cancellation(event)
+            case Exception():
+                raise event
             case Diagnosis():
                 self._monitor.reporter.diagnosed(event)
             case _ if isinstance(event, messages.Event):

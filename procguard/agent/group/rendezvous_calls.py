@@ -16,6 +16,7 @@ from procguard.agent.group.messages import Outcome, OutcomeKind
 from procguard.agent.workers.event_lines import EventLines
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import PlannedRestarts, Rendezvous, SharedDecisions
+from procguard.containment.causes import is_internal
 from procguard.errors import NodeUnfit, RendezvousClosed
 from procguard.system.threads import JobThread
 from procguard.wire.recovery_messages import AttemptReport
@@ -98,16 +99,14 @@ class RendezvousCalls:
         if report is not None and isinstance(self._rendezvous, SharedDecisions):
             self._rendezvous.record_attempt(report)
         self._has_checked_stop = False
-        self._thread.call(self._join)
+        self._call(self._join)
 
     def report_failure(self, text: str, kind: CancelKind, origin: FailureOrigin | None = None) -> None:
         """Cancel the round because local workers have failed, and post ``FailureReported``."""
         self._has_failed = True
         if origin and self._lighthouse:
             self._lighthouse.record_origin(origin)
-        self._thread.call(
-            lambda: self._post(messages.FailureReported(self._rendezvous.workers_failed(text, kind)))
-        )
+        self._call(lambda: self._post(messages.FailureReported(self._rendezvous.workers_failed(text, kind))))
 
     def restart_for(self, purpose: str) -> None:
         """Cancel the round without counting a failure, and post ``FailureReported``."""
@@ -117,7 +116,7 @@ class RendezvousCalls:
                 self._planned.restart_for(purpose)
             self._post(messages.FailureReported(may_restart=True))
 
-        self._thread.call(restart)
+        self._call(restart)
 
     @property
     def cancel_purpose(self) -> str:
@@ -126,10 +125,10 @@ class RendezvousCalls:
 
     def await_others(self, timeout_s: float) -> None:
         """Report that the local workers have succeeded, and enter the exit barrier."""
-        self._thread.call(lambda: self._await_others(timeout_s))
+        self._call(lambda: self._await_others(timeout_s))
 
     def leave(self, *, has_failed: bool) -> None:
-        self._thread.call(lambda: self._rendezvous.leave(has_failed=has_failed))
+        self._call(lambda: self._rendezvous.leave(has_failed=has_failed))
 
     def end(self, outcome: Outcome) -> None:
         """Interrupt any pending call and shut down, in bounded time.
@@ -145,6 +144,17 @@ class RendezvousCalls:
         else:  # a local problem, such as being rejected, must not end the job for the other nodes
             self._rendezvous.leave(has_failed=outcome.ending in _NODE_FAILURES)
         self._thread.close(CLOSE_TIMEOUT_S)
+
+    def _call(self, job: Callable[[], object]) -> None:
+        def run() -> None:
+            try:
+                job()
+            except Exception as error:
+                if not is_internal(error):
+                    raise
+                self._post(error)  # the agent raises it, instead of waiting indefinitely for an answer
+
+        self._thread.call(run)
 
     def _join(self) -> None:
         """Check this node, wait for a round, and post ``Joined`` or ``NotJoined``."""

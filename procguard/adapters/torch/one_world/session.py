@@ -352,6 +352,12 @@ class Session:
         if self._is_closed or os.getpid() != self._pid:
             return
         self._is_closed = True
+        try:
+            self._finish(has_failed=has_failed, waits=waits, is_complete=is_complete)
+        finally:
+            self._release()
+
+    def _finish(self, *, has_failed: bool, waits: bool, is_complete: bool) -> None:
         is_mid_step = self._updates.is_mid_step
         set_hang_timeout(self, 0.0)
         if has_failed or isinstance(sys.exc_info()[1], Exception):
@@ -367,18 +373,15 @@ class Session:
             waits = False
         if is_mid_step and not has_failed:
             _log.warning("The last update is not saved; call end_step() before you leave the loop")
-        try:
-            is_second_ctrl_c = has_failed and self._ctrl_c.is_urgent
-            if not is_second_ctrl_c:
-                with pause_progress("checkpoint"):
-                    self._snapshots.finish(
-                        None if is_mid_step else self.step,  # None selects the newest snapshot
-                        has_failed=has_failed,
-                        wait_for_ranks=waits,
-                        is_complete=is_complete and not is_mid_step,
-                    )
-        finally:
-            self._release()
+        is_second_ctrl_c = has_failed and self._ctrl_c.is_urgent
+        if not is_second_ctrl_c:
+            with pause_progress("checkpoint"):
+                self._snapshots.finish(
+                    None if is_mid_step else self.step,  # None selects the newest snapshot
+                    has_failed=has_failed,
+                    wait_for_ranks=waits,
+                    is_complete=is_complete and not is_mid_step,
+                )
 
     def _release(self) -> None:
         atexit.unregister(self._at_exit)

@@ -48,7 +48,8 @@ def steps(api, path, model, **options):
 @APIS
 @pytest.mark.parametrize("overlaps", [False, True], ids=["as on the CPU", "as on a GPU"])
 def test_no_snapshot_holds_weights_that_were_swapped_in_during_its_copy(tmp_path, monkeypatch, api, overlaps):
-    is_swapped, is_copied, run = threading.Semaphore(0), threading.Semaphore(0), buffers.Copy.run
+    # ``end_step`` itself waits for the first snapshot, before it calls the job protected.
+    is_swapped, is_copied, run = threading.Semaphore(1), threading.Semaphore(0), buffers.Copy.run
 
     def run_while_swapped(copy):
         if threading.current_thread() is threading.main_thread():
@@ -65,7 +66,8 @@ def test_no_snapshot_holds_weights_that_were_swapped_in_during_its_copy(tmp_path
         monkeypatch.setenv(keeper.SOCKET_ENV_VAR, server.environment[keeper.SOCKET_ENV_VAR])
         for step in steps(api, tmp_path, model, snapshot_every=1):
             model.weight.data[7, 1] = -1 if step >= 5 else step
-            is_swapped.release()
+            if step > 1:
+                is_swapped.release()
             assert is_copied.acquire(timeout=10)
             model.weight.data[7, 1] = step
             for snapshot in snapshots_in(*server._store._slots.values()):
