@@ -39,7 +39,7 @@ class RendezvousCalls:
         self,
         rendezvous: Rendezvous,
         readiness: Readiness,
-        post: Callable[[messages.Event], None],
+        post: Callable[[messages.Event | Exception], None],
         events: EventLines,
         checks: NodeChecks | None = None,
     ) -> None:
