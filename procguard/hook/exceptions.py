@@ -75,6 +75,8 @@ class ExceptionLog:
 
         def thread_excepthook(failure: Any) -> None:
             thread_hook(failure)
+            if failure.exc_value is not None:
+                error_log.record_if_internal(failure.exc_value, "background", "a background task has failed")
             self._log(failure.exc_value, getattr(failure.thread, "name", ""))
 
         traceback.TracebackException.__init__ = patched_init  # type: ignore[method-assign,assignment]

@@ -72,6 +72,8 @@ class Runner:
             "arguments": _arguments(JOBS[name], is_reference=is_reference),
             "environment": {
                 "INJECT": json.dumps(plan),
+                # A replica whose peer has failed permanently waits this long in each of its attempts.
+                "PROCGUARD_QUORUM_TIMEOUT_SEC": str(self._timeout_s / 6),
                 "TMPDIR": str(directory),
                 "PROCGUARD_ERROR_DIR": str(directory),
             },
