@@ -318,7 +318,7 @@ class Snapshotter:
         buffer = self._pool.apply(agreed, decision)
         # If each node has the whole state, as with DDP, resuming from an outdated mirror would only lose more
         # steps. But a running write may still be reading that snapshot's buffer.
-        if self._state.is_on_every_node and not agreed.is_writing:
+        if self._pool.mirroring is not None and self._state.is_on_every_node and not agreed.is_writing:
             SNAPSHOTS.call(self._pool.abandon_stale_mirror)
         if protection is not None and agreed.lacks_memory and not self._pool.schedule.buffers:
             protection.lacks_memory()

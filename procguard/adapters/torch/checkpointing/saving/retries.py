@@ -28,8 +28,10 @@ class Backoff:
 
     def skips_step(self) -> bool:
         """Count a step, and return whether it saves nothing."""
-        self._steps_to_skip = max(-1, self._steps_to_skip - 1)
-        return self._steps_to_skip >= 0
+        if not self._steps_to_skip:
+            return False
+        self._steps_to_skip -= 1
+        return True
 
 
 class Retries:

@@ -79,7 +79,9 @@ class Voter:
 
         ``is_writer`` is whether this replica writes the job's checkpoints.
         """
-        vote = SNAPSHOTS.call(self._own_vote, step, is_writer=is_writer, wants_stop=wants_stop)
+        vote = None
+        with SNAPSHOTS:
+            vote = self._own_vote(step, is_writer=is_writer, wants_stop=wants_stop)
         self.serial = self._num_votes + 1
         self._cast(
             vote or self._failures._replace(wants_stop=wants_stop, is_withheld=True, has_internal_error=True)
