@@ -11,6 +11,7 @@ SAVES = "saves"
 TRAINS = "restores or trains"
 OBSERVING_PACKAGES = (
     "report/",
+    "adapters/auto/trackers/",
     "agent/status/",
     "lighthouse/incidents/",
     "adapters/torch/one_world/nan/",

@@ -19,6 +19,7 @@ from importlib import import_module
 from typing import Any
 
 from procguard.adapters.auto.trackers.errors import tolerating_errors
+from procguard.containment.parts import TRACKERS
 from procguard.system.after_import import after_import
 
 _LIGHTNING_PATCHES = {
@@ -43,12 +44,14 @@ _PATCHES = {
 }
 
 
+@TRACKERS.function(even_if_off=True)
 def patch_trackers() -> None:
     """Patch each tracker once the script has imported it."""
     for target, (name, function) in _PATCHES.items():
         after_import(target, partial(_apply, name, function))
 
 
+@TRACKERS.function(even_if_off=True)
 def _apply(name: str, function: str, target: Any) -> None:
     with tolerating_errors(target.__name__):
         getattr(import_module(f"{__name__}.{name}"), function)(target)

@@ -22,6 +22,7 @@ import msgspec
 
 from procguard.adapters.auto.trackers.errors import tolerating_errors
 from procguard.adapters.auto.trackers.journal import Journal
+from procguard.containment.parts import TRACKERS
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.snapshots.directory import CheckpointDirectory
@@ -61,6 +62,7 @@ class Ledger:
             ``Runs`` fills this set, and saves it in snapshots.
     """
 
+    @TRACKERS.function(even_if_off=True)
     def __init__(self, directory: Location) -> None:
         self.rank = next(filter(None, map(os.environ.get, RANK_VARIABLES)), "0")
         self._directory = directory
@@ -181,10 +183,12 @@ class Ledger:
             self._write()
         return count
 
+    @TRACKERS.function()
     def set_unfinished(self, is_unfinished: bool) -> None:
         self._content.is_unfinished = is_unfinished
         self._write()
 
+    @TRACKERS.function()
     def note_last_checkpoint(self, *, has_failed: bool) -> None:
         """Record the newest step on disk, so that the next launch notices deleted checkpoints.
 

@@ -49,11 +49,11 @@ def patch_default_logger(module: Any) -> None:
 
 
 def patch_model_checkpoint(module: Any) -> None:
-    scope.patch(module.ModelCheckpoint, "file_exists", _is_name_taken)
+    scope.patch(module.ModelCheckpoint, "file_exists", _is_name_taken, is_collective=True)
 
 
 def patch_cli(module: Any) -> None:
-    scope.patch(module.SaveConfigCallback, "setup", _save_config)
+    scope.patch(module.SaveConfigCallback, "setup", _save_config, is_collective=True)
 
 
 # --- versions ---------------------------------------------------------------------------------------

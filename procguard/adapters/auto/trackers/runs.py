@@ -22,6 +22,7 @@ from procguard.adapters.auto.mode import Training
 from procguard.adapters.auto.trackers.errors import tolerating_errors
 from procguard.adapters.auto.trackers.history import History
 from procguard.adapters.auto.trackers.ledger import Ledger
+from procguard.containment.parts import TRACKERS
 from procguard.snapshots.storage.locations import Location
 
 
@@ -105,6 +106,7 @@ class Runs:
         """Stand in for ``save`` when a resume needs only the record's form, so that nothing is flushed."""
         return {"positions": {}, "closed": []}
 
+    @TRACKERS.function(otherwise={"positions": {}, "closed": []})
     def save(self) -> RunsRecord:
         """Flush the writers, and return the positions and the closed runs for a snapshot.
 
@@ -120,6 +122,7 @@ class Runs:
         positions = self._loaded | {key: history.save() for key, history in list(self.histories.items())}
         return {"positions": positions, "closed": sorted(self.ledger.closed)}
 
+    @TRACKERS.function(otherwise=[])
     def load(self, record: RunsRecord) -> list[str]:
         self._loaded = record["positions"]
         self.ledger.closed.update(record["closed"])

@@ -13,10 +13,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from procguard.adapters.auto.mode import ModeChoice, Training
+from procguard.containment.boundary import disabled_names
+from procguard.containment.causes import must_propagate
+from procguard.containment.parts import TRACKERS
 from procguard.errors import UsageError
 
 if TYPE_CHECKING:
@@ -33,6 +36,7 @@ class Scope:
         self._runs: dict[object, Runs] = {}
         self._pid = os.getpid()
 
+    @TRACKERS.function(even_if_off=True)
     def enable(self, options: Mapping[str, Any]) -> None:
         # A run may be opened long before a trainer exists, and must not settle that trainer's mode.
         self._mode = ModeChoice(options)
@@ -42,8 +46,11 @@ class Scope:
         self._mode = None
         self._runs.clear()
 
+    @TRACKERS.function(even_if_off=True)
     def runs(self) -> Runs | None:
         """Return the job's runs, or None unless the job is saved as one world. All ranks agree on that."""
+        if TRACKERS.name in disabled_names():
+            return None
         with suppress(UsageError):  # the trainer reports it
             mode = self._mode
             if mode and self._pid == os.getpid() and mode.directory and mode.is_one_world:
@@ -68,22 +75,52 @@ class Scope:
         finally:
             self._mode = mode
 
+    @TRACKERS.function()
     def script_ended(self) -> None:
         if self._pid == os.getpid():
             for runs in self._runs.values():
                 runs.script_ended()
 
-    def patch(self, owner: Any, name: str, wrapper: Method) -> None:
-        """Replace a function of a class or module with ``wrapper(runs, original, ...)``, while in scope."""
+    def patch(self, owner: Any, name: str, wrapper: Method, *, is_collective: bool = False) -> None:
+        """Replace a function of a class or module with ``wrapper(runs, original, ...)``, while in scope.
+
+        A wrapper that ``is_collective`` must run on every rank, so it has to contain its own errors.
+        """
         original = getattr(owner, name)
 
         @wraps(original)
         def patched(*args: Any, **kwargs: Any) -> Any:
             if (runs := self.runs()) is None:
                 return original(*args, **kwargs)
-            return wrapper(runs, original, *args, **kwargs)
+            if is_collective:
+                return wrapper(runs, original, *args, **kwargs)
+            return _call_contained(partial(wrapper, runs), original, args, kwargs)
 
         setattr(owner, name, patched)
+
+
+def _call_contained(wrapper: Method, function: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Call ``wrapper(function, ...)``. After an error of the wrapper, the script's call takes effect once."""
+    results: list[Any] = []
+    errors: list[Exception] = []
+
+    @wraps(function)
+    def recorded(*args: Any, **kwargs: Any) -> Any:
+        try:
+            results.append(function(*args, **kwargs))
+        except Exception as error:
+            errors.append(error)
+            raise
+        return results[-1]
+
+    if TRACKERS.is_on:
+        try:
+            return wrapper(recorded, *args, **kwargs)
+        except Exception as error:
+            if error in errors or must_propagate(error):
+                raise
+            TRACKERS.record(error)
+    return results[-1] if results else function(*args, **kwargs)
 
 
 scope = Scope()

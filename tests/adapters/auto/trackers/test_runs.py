@@ -145,3 +145,30 @@ def test_an_online_wandb_run_gets_the_rows_that_its_server_lacks(tmp_path, recei
         for step in range(3, 7):
             run._log({"loss": step})
     assert rows == list(range(7))
+
+
+@pytest.mark.parametrize("fails_early", [False, True])
+def test_after_a_bug_in_a_patch_the_tracker_gets_each_entry_once(
+    tmp_path, monkeypatch, internal_errors, fails_early
+):
+    def wrapper(runs, original, entry):
+        if not fails_early:
+            original(entry)
+        raise KeyError("a bug")
+
+    entries = []
+    tracker = SimpleNamespace(log=entries.append)
+    monkeypatch.setattr(scope, "runs", lambda: Runs(tmp_path))
+    scope.patch(tracker, "log", wrapper)
+    tracker.log(1)
+    tracker.log(2)
+    assert entries == [1, 2]
+    assert len(internal_errors()) == 1
+
+
+def test_a_trackers_own_error_reaches_the_script(tmp_path, monkeypatch):
+    tracker = SimpleNamespace(log=float)
+    monkeypatch.setattr(scope, "runs", lambda: Runs(tmp_path))
+    scope.patch(tracker, "log", lambda runs, original, entry: original(entry))
+    with pytest.raises(ValueError, match="loss"):
+        tracker.log("loss")
