@@ -66,3 +66,30 @@ def test_an_endless_iterator_resumes_exactly(tmp_path, monkeypatch, batch):
         plain.scheduler.step()
     assert resumed.batches_trained < plain.batches_trained
     assert all(map(torch.equal, resumed.model.parameters(), plain.model.parameters()))
+
+
+def accelerate_script(*, accumulation):
+    accelerate = pytest.importorskip("accelerate")
+    accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=accumulation)
+    model = torch.nn.Linear(4, 1)
+    return accelerator, *accelerator.prepare(model, torch.optim.Adam(model.parameters()))
+
+
+@pytest.mark.parametrize(("accumulation", "expected"), [(3, 3), (2, 0)], ids=["same", "edited"])
+def test_a_resume_restores_the_step_of_the_accelerator(tmp_path, request, accumulation, expected):
+    states = pytest.importorskip("accelerate.state")
+    request.addfinalizer(partial(states.AcceleratorState._reset_state, reset_partial_state=True))
+    request.addfinalizer(states.GradientState._reset_state)
+    accelerator, model, optimizer = accelerate_script(accumulation=3)
+    with Checkpointer(tmp_path, model, optimizer) as checkpointer:
+        for _ in range(3):
+            with accelerator.accumulate(model):
+                accelerator.backward(model(torch.ones(4)).sum())
+                optimizer.step()
+        accelerator.save_state(tmp_path / "own")
+        checkpointer.end_step()
+
+    resumed, model, optimizer = accelerate_script(accumulation=accumulation)
+    with Checkpointer(tmp_path, model, optimizer):
+        assert resumed.step == expected
+        assert resumed.save_iteration == 1

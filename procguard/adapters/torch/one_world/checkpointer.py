@@ -32,6 +32,7 @@ from procguard.adapters.torch.state.engines import DeepSpeedState, engine_state,
 from procguard.adapters.torch.state.job import JobState, Part, ScriptObjects
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.script import wrappers
+from procguard.adapters.torch.state.script.accelerator import AcceleratorCounts, accelerator_of
 from procguard.adapters.torch.state.script.forgotten import ForgottenState
 from procguard.adapters.torch.state.script.rebuilt import GuardedHooks, UnchangedEntries
 from procguard.adapters.torch.state.script.variables import has_state_dict, is_plain
@@ -301,6 +302,8 @@ def _further_state(
         lambda: roots, rebuilds_caches=True, is_restored=restore_attributes, after_load=entries.after_load
     )
     parts = loop.parts if loop else {}
+    if (accelerator := accelerator_of(given.model, given.optimizers)) is not None:
+        parts["accelerator"] = AcceleratorCounts(accelerator)
     # This part names the None entries of ``state`` that training has filled. The next two keep a resume from
     # undoing edits of a module's dictionaries, and from restoring a flag whose hook is missing.
     parts["unused_entries"] = UnusedEntries(state)

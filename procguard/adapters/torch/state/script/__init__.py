@@ -2,6 +2,7 @@
 
 - ``variables``: the dictionaries, namespaces and generators that it passes.
 - ``wrappers``: the objects inside those of Accelerate and Fabric.
+- ``accelerator``: Accelerate's counts of batches and saves.
 - ``updates``: its optimizer steps, and the gradients that wait for one.
 - ``forgotten``: the warning about what it does not pass.
 - ``numbers``: the message about numbers that a restart has set back, which ``walk`` finds.
