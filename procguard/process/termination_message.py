@@ -86,7 +86,7 @@ def _uncaught_cpp_exception(lines: Sequence[str]) -> str:
 
 
 def _nccl2_abort(lines: Sequence[str]) -> str:
-    """Return why the watchdog of PyTorch's ``nccl2`` backend has aborted. It logs that, and throws nothing."""
+    """Return why the watchdog of PyTorch's ``nccl2`` backend has aborted. It throws no exception."""
     for line in reversed(lines[-1 - LINES_AFTER_MAX :]):
         if found := _NCCL2_WATCHDOG.search(line):
             return f"NCCL {found[1]}"

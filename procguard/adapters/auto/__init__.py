@@ -231,6 +231,7 @@ class _Patches:
     def _report(self, change: str) -> None:
         """Tell the launcher that a trainer was found, and log ``change`` unless it is empty."""
         self._has_found_trainer = True
+        script_exit.watch_raised_exits()  # ``_at_exit`` must not take ``raise SystemExit(1)`` for a success
         warn_of_untested_versions()
         if (departure := TrainerSettings.read().departure_file) is not None:
             with suppress(OSError):

@@ -493,7 +493,9 @@ def test_every_validation_run_draws_the_same_random_numbers_in_its_data_loader(t
         def validation_step(self, batch: Any, batch_idx: int) -> None:
             drawn.append(batch.item())
 
-    noise = DataLoader(range(1), collate_fn=lambda rows: torch.rand(()), num_workers=1)
+    noise = DataLoader(
+        range(1), collate_fn=lambda rows: torch.rand(()), num_workers=1, multiprocessing_context="fork"
+    )
     options = {"max_steps": 3, "val_check_interval": 1, "num_sanity_val_steps": 0}
     trainer(tmp_path, **options).fit(Recording(), batches(), noise)
     assert len(drawn) == 3

@@ -12,6 +12,7 @@ import inspect
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -24,7 +25,7 @@ from torch import nn  # noqa: E402
 from torch.nn.utils import prune  # noqa: E402
 
 from procguard.adapters.torch import internals  # noqa: E402
-from procguard.adapters.torch.internals import ddp, loaders  # noqa: E402
+from procguard.adapters.torch.internals import ddp, frames, loaders  # noqa: E402
 from procguard.adapters.torch.internals.local_variables import LocalVariables  # noqa: E402
 
 PACKAGE = Path(internals.__file__).parents[1]
@@ -77,6 +78,8 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
         "_keys_to_ignore_on_save",
         "_tied_weights_keys",
     }
+    # This is Accelerate's, which the test of its restored counts uses.
+    assert found.pop("state/script/accelerator.py") == {"_models"}
     # These are Fabric's, which the tests of epoch loops use.
     assert found.pop("state/script/wrappers.py") <= {
         "_FabricModule",
@@ -287,3 +290,22 @@ def test_threads_can_inspect_a_script_concurrently():
             assert list(threads.map(count, range(10))) == [1] * 10
     finally:
         gc.callbacks.remove(switch_threads)
+
+
+@pytest.mark.parametrize(
+    ("body", "is_raising"),
+    [("[][0] = 1", True), ("()[:1] = []", True), ("del [][0]", True), ("break", False)],
+)
+def test_a_generator_knows_whether_an_error_in_its_loop_closes_it(body, is_raising):
+    seen = []
+
+    def epochs():
+        consumer = frames.consumer_code()
+        try:
+            yield
+        finally:
+            seen.append(frames.is_raising_in(consumer))
+
+    with suppress(IndexError, TypeError):
+        exec(f"for _ in epochs(): {body}", {"epochs": epochs})
+    assert seen == [is_raising]

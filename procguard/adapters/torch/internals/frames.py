@@ -87,6 +87,8 @@ def is_raising_in(consumer: CodeType | None) -> bool:
     if frame is None or frame.f_code is not consumer:
         return False
     instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    if instruction.endswith(("_SUBSCR", "_SLICE")):  # such as ``x[i] = v``
+        return True
     # These instructions can drop the last reference to the generator without an exception.
     return not instruction.startswith(("POP_", "RETURN_", "STORE_", "DELETE_"))
 

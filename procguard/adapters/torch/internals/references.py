@@ -17,6 +17,11 @@ def referents(value: Any) -> list[Any]:
     return gc.get_referents(value)
 
 
+def instances_of(kind: type) -> list[Any]:
+    """Search the garbage collector. This is slow."""
+    return [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kind)]
+
+
 def variables_of(generator: GeneratorType[Any, Any, Any]) -> tuple[list[Any], dict[str, Any]]:
     """Return the local values and the globals. Reading ``f_locals`` would keep those values alive."""
     if (frame := generator.gi_frame) is None:

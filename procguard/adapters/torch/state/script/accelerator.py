@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Sequence
 from typing import Any, TypedDict
 
+from procguard.adapters.torch.internals.references import instances_of
 from procguard.adapters.torch.state.script.wrappers import inner_optimizer
 
 
@@ -50,10 +50,9 @@ def accelerator_of(model: Any, optimizers: Sequence[Any]) -> Any:
         return None
     given = {id(model), *map(id, optimizers)}
     # A prepared object has no reference to its Accelerator.
-    for candidate in gc.get_objects():
-        if issubclass(type(candidate), kind):
-            members = vars(candidate)
-            prepared = [*members.get("_models", ()), *map(inner_optimizer, members.get("_optimizers", ()))]
-            if not given.isdisjoint(map(id, prepared)):
-                return candidate
+    for candidate in instances_of(kind):
+        members = vars(candidate)
+        prepared = [*members.get("_models", ()), *map(inner_optimizer, members.get("_optimizers", ()))]
+        if not given.isdisjoint(map(id, prepared)):
+            return candidate
     return None
