@@ -99,5 +99,9 @@ def test_a_local_variable_that_the_loop_lacks_is_reported():
 
 
 def test_the_extra_accepts_releases_that_the_adapter_for_replicas_does_not():
-    for version in ("4.51.0", "5.2.0", "6.0.0"):
+    for version in ("4.51.0", "5.2.0"):
         assert version in declared_range() and version not in declared_range("replicas")
+
+
+def test_a_newer_major_release_is_accepted_in_both_modes():
+    assert "6.0.0" in declared_range() and "6.0.0" in declared_range("replicas")
