@@ -74,7 +74,8 @@ class Ranks(GroupRanks):
 @pytest.fixture(autouse=True)
 def _leaves_no_thread(cuda, monkeypatch):
     monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")  # as torchrun does
-    monkeypatch.setenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", "60")
+    # The legacy backend reads this once per process. An abandoned connection must end within the wait below.
+    monkeypatch.setenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", "20")
     polls = variable("polls_after_abort").value
     yield
     until(lambda: not busy_threads())
@@ -244,8 +245,7 @@ def test_abort_unblocks_group_setup_that_waits_for_a_peer_to_create_its_nccl_com
     release.set()
 
 
-def test_a_survivor_joins_the_next_quorum_while_nccl_still_waits_for_a_dead_peer(ranks, monkeypatch):
-    monkeypatch.setenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", "8")
+def test_a_survivor_joins_the_next_quorum_while_nccl_still_waits_for_a_dead_peer(ranks):
     dead, survivor, third = ranks.add(3)
     has_id, release = threading.Event(), threading.Event()
 

@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from procguard.agent.checks.rules import Status
+from procguard.system.cuda.threads import on_device
 from procguard.system.files import replace_file
 from procguard.system.network.addresses import GLOO_INTERFACES
 from procguard.system.network.interfaces import interface_of, local_interfaces
@@ -46,6 +47,7 @@ def main(directory: Path, rank: int, address: str, timeout_s: float) -> None:
     host, port = (directory / "start").read_text(encoding="utf-8").split()
     results: list[Status] = []
 
+    @on_device(values.device if has_nccl else None)
     def reduce() -> None:
         try:
             store = server or dist.TCPStore(host, int(port))
