@@ -6,6 +6,8 @@ import re
 
 import pytest
 
+from tests.harness.process import REPOSITORY
+
 pytestmark = pytest.mark.release
 
 SCRIPT = """
@@ -38,7 +40,7 @@ dist.destroy_process_group()
 
 def stragglers(job, habit):
     options = "--nproc-per-node=3", "--checkpoint-dir=run"
-    output = job.launch(SCRIPT, *options, arguments=[habit]).finish()
+    output = job.launch(SCRIPT, *options, arguments=[habit], PYTHONPATH=REPOSITORY).finish()
     return re.findall(r"rank (\d) on \S+ is a straggler: the other ranks wait about (\d+)%", output)
 
 

@@ -19,6 +19,7 @@ import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
 
 from procguard.adapters.torch import Checkpointer  # noqa: E402
+from procguard.system.cuda.threads import in_stream  # noqa: E402
 from tests.harness.devices import BACKEND, DEVICE, ON_GPU, select_device  # noqa: E402
 
 
@@ -101,8 +102,9 @@ def evaluation_on_a_thread():
     def evaluate():
         select_device()
         evaluation()
-        # In the default stream, this barrier would be queued behind the main thread's.
-        with torch.cuda.stream(torch.cuda.Stream() if ON_GPU else None):
+        # In the default stream, this barrier would be queued behind the main thread's. The audit of
+        # graph captures covers the script's threads too, so this one follows ProcGuard's rule.
+        with in_stream(torch.cuda.Stream() if ON_GPU else None):
             dist.barrier(other_group)
 
     if rank == 0:
