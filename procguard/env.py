@@ -252,6 +252,8 @@ PREPARED_SUFFIX = ".prepared"
 CHECKPOINT_DIR = Variable("PROCGUARD_CHECKPOINT_DIR", str)
 LAUNCH_DIRECTORY = Variable("PROCGUARD_LAUNCH_DIRECTORY", str)
 """The temporary directory of the ``procguard-run`` command that started this process."""
+ON_SUCCESS_FILE = Variable("PROCGUARD_ON_SUCCESS_FILE", str)
+"""The file of ``client.on_success``."""
 REHEARSAL = Variable("PROCGUARD_REHEARSAL", parse_path)
 """The directory of the run of ``procguard-run --rehearse`` that this process belongs to."""
 NARRATED = Variable("PROCGUARD_NARRATED", parse_flag)

@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from procguard.containment.causes import reading_script_objects
+from procguard.containment.parts import WARNINGS
 from procguard.env import LAUNCH_DIRECTORY, TrainerSettings
 
 _log = logging.getLogger(__name__)
@@ -60,17 +62,18 @@ def require_for_replicas(package: str, version: str) -> None:
     raise ImportError(message)
 
 
+@WARNINGS.function()
 def warn_of_untested_versions() -> None:
-    """Name the imported libraries that are newer than the tested ones, once per job. Never raises."""
-    with suppress(Exception):  # advice is not worth a job
-        untested = {}
-        for package, releases in TESTED.items():
+    """Name the imported libraries that are newer than the tested ones, once per job."""
+    untested = {}
+    for package, releases in TESTED.items():
+        with reading_script_objects():
             version = str(getattr(sys.modules.get(package), "__version__", ""))
             if package not in _named and minor_release(version) > minor_release(releases.newest):
                 _named.add(package)
                 untested[package] = version
-        if untested and _claim_line("-".join(untested)):
-            _log.warning("%s", _advice(untested))
+    if untested and _claim_line("-".join(untested)):
+        _log.warning("%s", _advice(untested))
 
 
 def _advice(untested: Mapping[str, str]) -> str:

@@ -93,6 +93,38 @@ class Boundary:
                 return function(*args, **kwargs)
         return None
 
+    def call_wrapped(
+        self,
+        wrapper: Callable[..., T],
+        function: Callable[..., T],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> T:
+        """Call ``wrapper(function, ...)`` in place of the script's call of ``function``.
+
+        The errors of ``function`` pass through. After one of the wrapper, the call still takes effect once.
+        """
+        results: list[T] = []
+        errors: list[Exception] = []
+
+        @wraps(function)
+        def recorded(*args: Any, **kwargs: Any) -> T:
+            try:
+                results.append(function(*args, **kwargs))
+            except Exception as error:
+                errors.append(error)
+                raise
+            return results[-1]
+
+        if self.is_on:
+            try:
+                return wrapper(recorded, *args, **kwargs)
+            except Exception as error:
+                if error in errors or causes.must_propagate(error):
+                    raise
+                self.record(error)
+        return results[-1] if results else function(*args, **kwargs)
+
     def keep_running(self, function: Callable[[], None], stop: Event) -> None:
         """Run a thread's function. After an error, run it again once the part is on, until ``stop``."""
         delay_s = RETRY_S

@@ -21,6 +21,7 @@ PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _COMMUNICATION_ERROR = re.compile("gloo|nccl|timed out|timeout|connection", re.IGNORECASE)
 """PyTorch raises many errors of its backends as a plain ``RuntimeError``."""
+_REJECTIONS = (RuntimeError, TypeError, ValueError, BufferError, OverflowError)
 
 
 def must_propagate(error: BaseException) -> bool:
@@ -46,6 +47,14 @@ def is_internal(error: BaseException) -> bool:
     # A wrapper's ``original(*args, **kwargs)`` fails in its own frame if the script's arguments are wrong.
     is_forwarded = instruction == "CALL_FUNCTION_EX" or code.co_name in ("__getattr__", "__len__")
     return not (is_deliberate or is_forwarded or must_propagate(error))
+
+
+def is_unrelated_to_value(error: BaseException) -> bool:
+    """Like ``is_internal``, where ProcGuard passes the script's values or a peer's data to native code.
+
+    Such code has no frame, so its rejection of a value seems to come from ProcGuard.
+    """
+    return not isinstance(error, _REJECTIONS) and is_internal(error)
 
 
 @contextmanager

@@ -12,14 +12,16 @@ import re
 import sys
 import zlib
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
-from .causes import PACKAGE, entries_of, is_internal, is_own
+from .causes import PACKAGE, entries_of, is_from_signal_handler, is_internal, is_own, is_unrelated_to_value
 
 DIRECTORY_VARIABLE = "PROCGUARD_ERROR_DIR"
 HEADLINE = "ProcGuard had an internal error"
 NOTE_SUFFIX = ".internal-error"
 PACKAGES = ("procguard", "torch", "numpy", "transformers", "accelerate", "lightning", "deepspeed")
+PARTS_WITHOUT_CONSOLE = ("lighthouse.", "listener.")
+"""The launcher prints the lines of these processes."""
 CHAIN_MAX = 8
 MESSAGE_CHARS_MAX = 8_000
 SECRET_CHARS_MIN = 8
@@ -59,14 +61,45 @@ def record_if_internal(error: BaseException, part: str, loss: str) -> None:
         record(error, part, loss)
 
 
+def record_background_error(error: BaseException) -> None:
+    """Report an error that no caller will see, if it is ProcGuard's own."""
+    record_if_internal(error, "background", "a background task has failed")
+
+
+def record_failed_step(error: BaseException) -> None:
+    """Report the error that fails a replica's step, if it is ProcGuard's own."""
+    if is_unrelated_to_value(error):
+        record(error, "training", "a step has failed")
+
+
+def record_skipped_value(error: Exception) -> None:
+    """Call from a handler that skips an unusual value of the script, so that it hides no bug or signal."""
+    if is_from_signal_handler(error):
+        raise error
+    if is_unrelated_to_value(error):
+        record(error, "state", "a value of the script is not saved or compared")
+
+
+@contextmanager
+def skipping_unusual_values() -> Iterator[None]:
+    """Leave the block if it cannot examine a value, which must not end a healthy job."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - the script's objects can raise anything
+        record_skipped_value(error)
+
+
 def lines_by_part() -> dict[str, str]:
     """Return one line for each part that has had an error, in this launcher or in its workers."""
     directory = _launch_directory()
     with suppress(OSError):
         for name in os.listdir(directory):
-            if name.endswith(NOTE_SUFFIX) and not reported.get(name[: -len(NOTE_SUFFIX)]):
+            key, suffix = os.path.splitext(name)
+            if suffix == NOTE_SUFFIX and not reported.get(key):
                 with open(os.path.join(directory, name), encoding="utf-8", errors="replace") as file:
-                    reported[name[: -len(NOTE_SUFFIX)]] = file.read()
+                    reported[key] = file.read()
+                if reported[key] and key.startswith(PARTS_WITHOUT_CONSOLE):
+                    _log.warning("%s", reported[key])
     return {key.partition(".")[0]: line for key, line in sorted(reported.copy().items()) if line}
 
 

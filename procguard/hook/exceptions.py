@@ -14,7 +14,6 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
@@ -76,7 +75,7 @@ class ExceptionLog:
         def thread_excepthook(failure: Any) -> None:
             thread_hook(failure)
             if failure.exc_value is not None:
-                error_log.record_if_internal(failure.exc_value, "background", "a background task has failed")
+                error_log.record_background_error(failure.exc_value)
             self._log(failure.exc_value, getattr(failure.thread, "name", ""))
 
         traceback.TracebackException.__init__ = patched_init  # type: ignore[method-assign,assignment]
@@ -148,7 +147,7 @@ class ExceptionLog:
     def _on_exit(self, name: str) -> None:
         is_os_exit = name == "_exit"
         if os.getpid() == self._pid and (is_os_exit or threading.current_thread() is threading.main_thread()):
-            with suppress(Exception):  # never prevent the script from exiting
+            with parts.DIAGNOSIS, causes.reading_script_objects():
                 # Skip this method and ``ExitFunction``, to begin at the caller of the exit function.
                 stack = stacks.stack_of(stacks.walk(sys._getframe(2)))
                 self._exit = stack, self.describe(sys.exc_info()[1], "now")

@@ -14,8 +14,10 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from procguard.containment import causes, parts
     from procguard.system.cuda.threads import on_used_device
 else:
+    from . import causes, parts
     from .cuda.threads import on_used_device
 
 DUMP_FUNCTIONS = {"gloo": "_dump_fr_trace", "nccl": "_dump_nccl_trace"}
@@ -251,6 +253,8 @@ class FlightRecorder:
 
     def _disable(self, error: Exception) -> None:
         self._has_failed = True
+        if causes.is_unrelated_to_value(error) and not isinstance(error, (AttributeError, KeyError)):
+            parts.DIAGNOSIS.record(error)  # unlike those, it is no sign of a change in PyTorch
         report_gap(
             f"cannot read PyTorch's flight recorder ({error}). Hang detection now requires "
             "report_progress(), and diagnosis uses only stacks."

@@ -36,10 +36,10 @@ from .gpus.blocking import NcclBlocking
 from .locations import is_installed
 
 if TYPE_CHECKING:
-    from procguard.containment import causes, parts
+    from procguard.containment import causes, error_log, parts
     from procguard.system import stacks
 else:
-    from . import causes, parts, stacks
+    from . import causes, error_log, parts, stacks
 
 LOCK_TIMEOUT_S = 5.0
 DUMP_CACHE_S = 10.0
@@ -151,9 +151,10 @@ class Inspector:
         if self._uncaught is not None:
             return self._failed_state(self._uncaught)
         state: dict[str, Any] = {"is_exiting": bool(getattr(threading, "_SHUTTING_DOWN", False))}
-        with suppress(Exception):  # inspecting user objects can raise; keep the partial state
+        with error_log.skipping_unusual_values():  # keep the partial state
             self._add_threads(state)
-        with suppress(Exception):  # sys._current_exceptions() needs Python 3.10, and holds tuples before 3.12
+        with error_log.skipping_unusual_values():
+            # sys._current_exceptions() holds tuples before Python 3.12.
             handled: Any = stacks.current_exceptions().get(self._main_thread)
             error = handled[1] if isinstance(handled, tuple) else handled
             state.update(self._exceptions.latest(error, is_exiting=state["is_exiting"]))
@@ -162,7 +163,7 @@ class Inspector:
     def sample(self) -> dict[str, Any]:
         """Like ``state``, but cheap enough to repeat, and with ``is_blocked`` of ``deadlocks.Sample``."""
         state: dict[str, Any] = {}
-        with suppress(Exception):  # inspecting user objects can raise; keep the partial state
+        with error_log.skipping_unusual_values():  # keep the partial state
             self._add_threads(state)
             if counters := self.counters():
                 state |= self._cached_collectives(counters)

@@ -12,6 +12,7 @@ The state directory stores it, and shows a restarted lighthouse that it must wai
 
 from __future__ import annotations
 
+from procguard.containment import error_log
 from procguard.system import ctrl_c
 
 if __name__ == "__main__":
@@ -146,6 +147,9 @@ def main(config: Path | None, owner: tuple[str, str], job_public_key: str, **fla
             _serve(settings, *owner, job_public_key)
     except ProcGuardError as error:
         raise _CannotStart(str(error)) from None
+    except Exception as error:
+        error_log.record_if_internal(error, "lighthouse", "the lighthouse has exited")
+        raise
 
 
 def _serve(config: LighthouseConfig, owner: str, launch: str, job_public_key: str) -> None:

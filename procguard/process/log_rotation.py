@@ -23,6 +23,7 @@ from procguard.process.log_offsets import LogPart
 from procguard.process.log_position import size_of
 from procguard.process.output.forwarder import Forwarder
 from procguard.system.files import is_disk_full, is_stream, open_for_appending
+from procguard.system.threads import report_background_error
 
 _log = logging.getLogger(__name__)
 
@@ -174,7 +175,8 @@ class LogFiles:
             now = time.monotonic()
             try:
                 pause_s = self.rotate(now - checked_at)
-            except Exception:  # noqa: BLE001 - log the bug and keep rotating
+            except Exception as error:  # noqa: BLE001 - log the bug and keep rotating
+                report_background_error(error)
                 _log.exception("Internal error while rotating log files; please report this bug")
                 pause_s = CHECK_INTERVAL_S
             checked_at = now

@@ -32,6 +32,7 @@ from types import TracebackType
 from typing import Any
 
 from procguard.config.worker import WorkerConfig, parse_worker
+from procguard.containment.essential import essential_threads
 from procguard.errors import StateError, UsageError
 from procguard.process import orphans
 from procguard.process.adoption import Survivors, unregistered_workers
@@ -363,7 +364,8 @@ class ProcessManager:
         for callback in tuple(self._subscribers):
             try:
                 callback(event)
-            except Exception:  # noqa: BLE001 - log it and notify the remaining subscribers
+            except Exception as error:  # noqa: BLE001 - log it and notify the remaining subscribers
+                essential_threads.report(error)
                 _log.exception("A worker event subscriber raised an exception for %s", event)
 
     def _adopt_workers(self, worker_ids: Collection[str]) -> list[str]:

@@ -10,6 +10,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 
+from procguard.containment.essential import essential_threads
 from procguard.system.signals import PREEMPTION_SIGNALS
 
 _preemptions: list[int] = []
@@ -44,7 +45,7 @@ def stop_signals(
         while number := received.get():
             told(number)
 
-    dispatcher = threading.Thread(target=dispatch, name="procguard-signals", daemon=True)
+    dispatcher = essential_threads.thread("procguard-signals", dispatch)
     dispatcher.start()
     before = {}
     for number in signal.valid_signals():

@@ -52,6 +52,7 @@ from procguard.system.event_loop import EventLoop
 from procguard.system.files import is_stream
 from procguard.system.kernel_calls import pidfd_wait
 from procguard.system.signals import signal_number
+from procguard.system.threads import report_background_error
 
 _log = logging.getLogger(__name__)
 
@@ -378,6 +379,7 @@ class Worker:
             self._handle_event(lifecycle.SpawnFailed(str(error)))
             return
         except Exception as error:  # noqa: BLE001 - log the bug and fail the start
+            report_background_error(error)
             _log.exception("Internal error while starting %s; please report this bug", self._name)
             self._handle_event(lifecycle.SpawnFailed(f"{self._name}: {error!r}"))
             return

@@ -18,6 +18,8 @@ from procguard.report.facts import Facts
 from procguard.wire.feed_messages import EventCause
 from procguard.wire.messages import Text, UInt63
 
+INTERNAL_ERROR = "ProcGuard had an internal error"
+"""Begins a root cause that counts against no host. Lighthouses of all releases pass that text on."""
 VERSION = 1
 Time = Annotated[float, Meta(ge=0, le=1e11)]
 INCIDENTS_MAX = 1_000

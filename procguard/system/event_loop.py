@@ -25,8 +25,8 @@ from concurrent.futures import Future
 from math import inf
 from typing import NamedTuple
 
+from procguard.containment.essential import essential_threads
 from procguard.system.kernel_calls import eventfd, eventfd_read, eventfd_write
-from procguard.system.threads import report_background_error
 
 _log = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class EventLoop:
         self._calls: deque[Call] = deque()
         self._closing = False
         self._lock = threading.Lock()
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = essential_threads.thread(name, self._run)
         self._thread.start()
 
     # --- from any thread ---
@@ -168,4 +168,4 @@ class EventLoop:
             call()
         except Exception as error:  # noqa: BLE001 - log the bug and keep the loop running
             _log.exception("Internal error in an event loop callback; please report this bug")
-            report_background_error(error)
+            essential_threads.report(error)

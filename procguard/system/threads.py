@@ -38,7 +38,7 @@ def report_background_error(error: Exception) -> None:
     """Report an error that no caller will see, if it is ProcGuard's own."""
     from procguard.containment import error_log  # a monitor process must start quickly
 
-    error_log.record_if_internal(error, "background", "a background task has failed")
+    error_log.record_background_error(error)
 
 
 def _run_thread(target: Callable[..., object], *arguments: object) -> None:
@@ -122,6 +122,13 @@ def _run_and_set_result(future: Future[R], job: Callable[[], R]) -> None:
     try:
         result = job()
     except BaseException as error:  # noqa: BLE001 - propagated through the future
-        future.set_exception(without_frames(error))
+        future.set_exception(error if _is_bug(error) else without_frames(error))
     else:
         future.set_result(result)
+
+
+def _is_bug(error: BaseException) -> bool:
+    """A bug keeps its frames, from which the thread that waits for the result tells whose error it is."""
+    from procguard.containment.causes import is_unrelated_to_value
+
+    return is_unrelated_to_value(error)

@@ -69,7 +69,7 @@ class Runner:
         request = {
             "directory": str(directory),
             "nodes": JOBS[name].nodes,
-            "arguments": _arguments(JOBS[name], is_reference=is_reference),
+            "arguments": _arguments(JOBS[name], self._timeout_s / 6, is_reference=is_reference),
             "environment": {
                 "INJECT": json.dumps(plan),
                 # A replica whose peer has failed permanently waits this long in each of its attempts.
@@ -87,11 +87,13 @@ class Runner:
         self._server.communicate()
 
 
-def _arguments(job: Job, *, is_reference: bool) -> list[str]:
+def _arguments(job: Job, wait_s: float, *, is_reference: bool) -> list[str]:
     options = [*job.options, "--checkpoint-dir=run", "--checkpoint-every=6", "--max-restarts=2"]
     if job.nodes > 1:
         with socket.create_server(("127.0.0.1", 0)) as free:
             options += ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{free.getsockname()[1]}"]
+        # The other nodes would wait for ten minutes for one whose launcher has failed.
+        options.append(f"--rdzv-conf=join_timeout={wait_s:.0f},connect_timeout={wait_s:.0f}")
     if is_reference:
         plain = [option for option in options if option != "--auto-prepare"]
         return [*plain, str(SCRIPT), job.front_end, "reference"]

@@ -33,7 +33,7 @@ devices = import_module("tests.harness.devices")
 
 
 def step_trained(step: int, model: nn.Module) -> None:
-    if sys.argv[1] not in ("replica", "trainer"):  # a ``with`` block must leave the built-in types alone
+    if sys.argv[1] != "replica":  # a Trainer and a ``with`` block must leave the built-in types alone
         assert not isinstance(vars(SystemExit)["code"], property)
     weights = [float(parameter.detach().double().sum()) for parameter in model.parameters()]
     with open("steps.jsonl", "a", encoding="utf-8") as file:

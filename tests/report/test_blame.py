@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from procguard.report.accounting import LOST_UNSEEN, Entry, apply
-from procguard.report.record import LaunchRecord
+from procguard.report.record import INTERNAL_ERROR, LaunchRecord
 from procguard.report.totals import build_report
 from procguard.wire.feed_messages import EventKind, FeedEvent
 from procguard.wire.legacy import with_cause
@@ -60,6 +60,12 @@ def test_the_diagnosed_host_is_blamed_even_if_a_rank_on_another_host_exited_firs
     origin = event(EventKind.FAILURE_ORIGIN, "healthy", "rank 2 lost its peer")
     for events in permutations([event(EventKind.FAILURE, "healthy", cause), origin, note]):
         assert account(*events) == one_failure(note.text)
+
+
+def test_an_internal_error_counts_against_no_host():
+    note = event(EventKind.NOTE, "healthy", f"{INTERNAL_ERROR} on rank 1")
+    for events in permutations([event(EventKind.FAILURE, "healthy", "exited with code 1"), note]):
+        assert account(*events) == (1, {}, [("failure", (), note.text)])
 
 
 def test_an_exit_that_no_launcher_explains_is_a_failure_of_its_own_host():

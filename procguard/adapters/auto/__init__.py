@@ -26,6 +26,7 @@ from procguard.adapters.auto.trackers import patch_trackers
 from procguard.adapters.auto.trackers.scope import scope as tracker_scope
 from procguard.adapters.auto.trials import trials
 from procguard.adapters.tested_versions import warn_of_untested_versions
+from procguard.client.on_success import can_defer
 from procguard.client.script_exit import Ending, script_exit
 from procguard.env import PREPARED_SUFFIX, TrainerSettings
 from procguard.errors import UsageError
@@ -231,7 +232,8 @@ class _Patches:
     def _report(self, change: str) -> None:
         """Tell the launcher that a trainer was found, and log ``change`` unless it is empty."""
         self._has_found_trainer = True
-        script_exit.watch_raised_exits()  # ``_at_exit`` must not take ``raise SystemExit(1)`` for a success
+        if not can_defer():  # ``_at_exit`` must not take ``raise SystemExit(1)`` for a success
+            script_exit.watch_raised_exits()
         warn_of_untested_versions()
         if (departure := TrainerSettings.read().departure_file) is not None:
             with suppress(OSError):
@@ -242,10 +244,11 @@ class _Patches:
             _log.warning("ProcGuard auto-prepare: %s, with a fixed global batch%s", change, scope)
 
     def _at_exit(self) -> None:
-        has_crashed = script_exit.ending() is Ending.FAILURE
+        ending = script_exit.ending()
+        has_crashed = ending is Ending.FAILURE
         if self.options is not None and not has_crashed:
-            tracker_scope.script_ended()
-            self.mode.check_at_exit()
+            tracker_scope.script_ended(is_certain=ending is Ending.SUCCESS)
+            self.mode.check_at_exit(is_certain=ending is Ending.SUCCESS)
         if self.options is not None and not (self._has_found_trainer or has_crashed) and _is_first_rank():
             _log.warning(
                 "ProcGuard auto-prepare found nothing to prepare: this process created no Transformers or "

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from procguard.client.on_success import Deferred, defer
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.exit_codes import USAGE
@@ -202,8 +203,11 @@ class ModeChoice:
         self._previous = training.number or training.previous
         self._steps = max(self._steps, training.earlier_steps + training.steps)
 
-    def check_at_exit(self) -> None:
-        """Fail if the script has skipped one of several equal trainings, which are known by their order."""
+    def check_at_exit(self, *, is_certain: bool = True) -> None:
+        """Fail if the script has skipped one of several equal trainings, which are known by their order.
+
+        ``is_certain`` is False if the script may have failed, which only its launcher will learn.
+        """
         if not self._previous or self._was_interrupted:
             return
         from procguard.snapshots.trainings.files import directory_of
@@ -211,12 +215,15 @@ class ModeChoice:
         unused = directory_of(self._catalog.directory, self._previous + 1)
         has_one_world_checkpoint = _was_one_world(unused)
         if has_one_world_checkpoint and self._catalog.is_like_its_predecessor(self._previous + 1):
-            _log.error(
-                "The script ran fewer trainings than before, and did not reach %s. ProcGuard tells trainings "
-                "with equal settings apart by their order, so this result may be wrong. Let the script call "
-                "each of them again (a finished one returns immediately), or run each as its own job",
-                unused,
+            error = (
+                f"The script ran fewer trainings than before, and did not reach {unused}. ProcGuard tells "
+                "trainings with equal settings apart by their order, so this result may be wrong. Let the "
+                "script call each of them again (a finished one returns immediately), or run each as its own "
+                "job"
             )
+            if not is_certain and defer(Deferred(error=error)):
+                return
+            _log.error("%s", error)
             sys.stdout.flush()
             os._exit(USAGE)  # in an ``atexit`` handler, ``sys.exit`` cannot change the exit code
 

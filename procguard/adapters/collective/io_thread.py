@@ -25,6 +25,7 @@ from procguard.adapters.collective.fenced_group import GroupQuorum, Task, withou
 from procguard.adapters.collective.links import RingConfig
 from procguard.adapters.collective.rendezvous import Rendezvous
 from procguard.adapters.collective.ring import Collective, Ring
+from procguard.containment.error_log import record_failed_step
 from procguard.errors import CollectiveError, without_frames
 from procguard.system.wakeup import Wakeup
 
@@ -116,6 +117,7 @@ class IoThread:
                     assert quorum is not None
                     quorum.end(error)
                 except Exception as error:  # noqa: BLE001 (reported to the waiting callers)
+                    record_failed_step(error)
                     # Fail the pending collectives, but keep the thread alive for the next quorum.
                     _log.exception("the I/O thread of a process group failed")
                     if quorum is not None:
@@ -168,6 +170,7 @@ class IoThread:
         try:
             buffers = payload.deliver()
         except Exception as error:  # for example, an output array has become read-only
+            record_failed_step(error)
             failure = CollectiveError(f"cannot write the result: {error}", quorum.config.quorum_id)
             task.future.set_exception(without_traceback(failure))
             without_frames(error)

@@ -28,6 +28,7 @@ from procguard.agent.status.collector import script_name
 from procguard.agent.workers.launch_directory import launch_directory
 from procguard.containment import error_log
 from procguard.containment.causes import is_internal
+from procguard.containment.essential import LOSS, essential_threads
 from procguard.containment.observers import check_disabled_names
 from procguard.errors import (
     ChildFailedError,
@@ -75,7 +76,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 plan = build_plan(line, os.environ)
                 # Serves the dashboard and posts to the webhook, from what the console knows.
                 publisher = Publisher(monitoring_of(line, plan, os.environ), console)
-                with _recording_failed_start(plan, console):
+                with essential_threads.in_launcher(FAILED), _recording_failed_start(plan, console):
                     status = _launch(plan, console)
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
@@ -123,7 +124,7 @@ def _export_settings(line: CommandLine) -> CommandLine:
 
 def _fail_with_internal_error(error: Exception, level: str) -> int:
     with log_output(LOG_FORMAT, level):
-        error_log.record(error, "launcher", "this launcher has to exit")
+        error_log.record(error, "launcher", LOSS)
     return FAILED
 
 

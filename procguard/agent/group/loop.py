@@ -66,6 +66,7 @@ from procguard.client.rendezvous.rounds import Round
 from procguard.client.rendezvous.standalone import StandaloneRendezvous
 from procguard.containment import error_log, parts
 from procguard.containment.causes import is_internal
+from procguard.containment.essential import LOSS
 from procguard.env import CHECKPOINT_DIR
 from procguard.errors import LighthouseUnreachable, NodeUnfit, RendezvousTimeout, SignalException, UsageError
 from procguard.exit_codes import FAILED
@@ -258,7 +259,7 @@ class GroupLoop:
     def _report_crash(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """If an internal error ends this agent, add it to the report before that is closed."""
         if error is not None and is_internal(error):
-            error_log.record(error, "launcher", "this launcher has to exit")
+            error_log.record(error, "launcher", LOSS)
             self._console.has_left = self._console.has_peers
             self._console.finish_report(FAILED)
 
@@ -470,7 +471,7 @@ class GroupLoop:
 
     def _worker_ended(self, event: WorkerEnded) -> None:
         worker = self._state.group.workers[local_rank_of(event.worker_id)]
-        exit_ = event.exit
+        exit_ = self._runner.complete_exit(worker.local_rank, event.exit)
         self._state.record_exit(worker.local_rank, exit_, event.at)
         status = _STATUS_BY_EXIT_KIND.get(exit_.kind, "FAILED")
         self._events.status(status, worker, exit_code=exit_.code, signal=exit_.signal, text=exit_.text)

@@ -26,10 +26,13 @@ from procguard.agent.workers.run_record import RunRecord
 from procguard.agent.workers.standby import Standby
 from procguard.agent.workers.warm_restarts import WarmRestarts
 from procguard.client.rendezvous.rounds import Round
+from procguard.containment.essential import Agent, essential_threads
 from procguard.containment.parts import STANDBY
 from procguard.errors import NodeUnfit, UsageError
-from procguard.process.exits import Stop, StopReason
+from procguard.exit_codes import USAGE
+from procguard.process.exits import Exit, ExitKind, Stop, StopReason
 from procguard.snapshots.keeper import SnapshotKeeper
+from procguard.system.text import printable
 from procguard.wire.recovery_messages import Decision
 
 _log = logging.getLogger(__name__)
@@ -63,6 +66,7 @@ class WorkerRunner:
         link = preparation.link
         # Holds the workers' in-memory checkpoints, so it must outlive the workers
         self.snapshots = SnapshotKeeper(plan.shutdown_timeout)
+        stack.enter_context(essential_threads.serving(Agent(post, self.snapshots.finish_writing)))
         stack.callback(self._close_snapshots)
         self.workers = stack.enter_context(
             closing(Workers(preparation.directory, post, plan.on_agent_death, link))
@@ -197,6 +201,17 @@ class WorkerRunner:
         if not stop.awaits_step:
             self.snapshots.before_workers_stop(is_final=stop.is_final)
         self.workers.begin_stop(Stop(reason, stop.reason), timeout_s, on_stopped, signal=stop.signal)
+
+    def complete_exit(self, local_rank: int, exit_: Exit) -> Exit:
+        """Do what a worker has deferred until its success, and return the exit that results."""
+        if exit_.kind is ExitKind.CLEAN:
+            for action in self.preparation.hook.deferred(local_rank):
+                if action.error:
+                    _log.error("%s", printable(action.error))
+                    return Exit(ExitKind.ERROR, USAGE, text=f"exit code {USAGE}")
+                if action.file:
+                    self.snapshots.write_on_success(*action.file)
+        return exit_
 
     def kill(self) -> None:
         self._first_sigkill_at = time.monotonic()

@@ -41,6 +41,7 @@ from procguard.agent.hangs.wording import (
     ranks_and_host,
 )
 from procguard.agent.spec import Diagnosis
+from procguard.report.record import INTERNAL_ERROR
 
 SAME_SHAPE_OPS = ("all_reduce", "broadcast", "reduce")
 GLOO_SAME_SHAPE_OPS = (*SAME_SHAPE_OPS, "all_gather", "gather")
@@ -151,7 +152,7 @@ def _blame_first_failure(failed: Sequence[RankState]) -> Diagnosis:
     )
     details = first.traceback.rstrip()
     if first.internal_error:
-        summary = f"ProcGuard had an internal error on rank {first.rank} ({first.internal_error})"
+        summary = f"{INTERNAL_ERROR} on rank {first.rank} ({first.internal_error})"
         return Diagnosis(summary, (first.rank,), details, is_failure=True)
     if first.error:
         what = describe_error(first.error, first.stack)

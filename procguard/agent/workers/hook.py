@@ -21,6 +21,8 @@ from typing import Any
 
 from procguard import hook
 from procguard.agent.workers.store_host import StoreForker, StoreHost
+from procguard.client.on_success import Deferred, read_deferred
+from procguard.env import ON_SUCCESS_FILE
 from procguard.errors import UsageError
 from procguard.hook import channel, joining, tracebacks, trial
 
@@ -28,6 +30,7 @@ _log = logging.getLogger(__name__)
 
 STARTUP_DIRECTORY = str(Path(hook.__file__).with_name("startup"))
 STORE_SOCKET = "store.sock"
+ON_SUCCESS_SUFFIX = ".on-success"
 
 
 class WorkerHook:
@@ -91,6 +94,10 @@ class WorkerHook:
                 path.unlink()
         return errors
 
+    def deferred(self, local_rank: int) -> list[Deferred]:
+        """Return what a worker that has exited with 0 has left to its launcher."""
+        return read_deferred(self._directory / f"{local_rank}{ON_SUCCESS_SUFFIX}") if self._directory else []
+
     def has_updated(self) -> bool:
         """Return whether an optimizer of local rank 0 has made a step in this round."""
         return self._directory is not None and os.path.exists(f"{self._directory}/0{joining.UPDATED_SUFFIX}")
@@ -145,7 +152,11 @@ class WorkerHook:
             "store": f"{self._directory}/{STORE_SOCKET}" if self._store else "",
         }
         paths = [STARTUP_DIRECTORY, *([inherited["PYTHONPATH"]] if inherited.get("PYTHONPATH") else [])]
-        return {hook.VARIABLE: json.dumps(settings), "PYTHONPATH": os.pathsep.join(paths)}
+        return {
+            hook.VARIABLE: json.dumps(settings),
+            "PYTHONPATH": os.pathsep.join(paths),
+            ON_SUCCESS_FILE.name: f"{self._directory}/{local_rank}{ON_SUCCESS_SUFFIX}",
+        }
 
     def sockets_by_pid(self, local_rank: int) -> dict[int, Path]:
         """Return the hook sockets of a worker and its Python subprocesses, newest first."""

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from procguard.agent.workers import cleanup_program
+from procguard.containment import error_log
 from procguard.env import LAUNCH_DIRECTORY, NARRATED
 
 
@@ -49,4 +50,5 @@ def _create(stack: ExitStack) -> str:
     os.environ.pop(NARRATED.name, None)
     os.environ[LAUNCH_DIRECTORY.name] = path
     stack.callback(os.environ.pop, LAUNCH_DIRECTORY.name, None)
+    stack.callback(error_log.lines_by_part)  # reads the other processes' notes while they exist
     return path

@@ -23,6 +23,7 @@ from typing import BinaryIO
 from procguard.agent.link import STDERR_FD, STDOUT_FD
 from procguard.agent.spec import Worker, WorkerSpec
 from procguard.agent.workers.logs import WorkerFiles
+from procguard.containment.essential import essential_threads
 from procguard.process.output.follower import LogFollower, sequential
 from procguard.system.files import write_all
 
@@ -161,7 +162,7 @@ class Tee:
         """Follow an open, unbuffered file or nonblocking pipe, and take ownership of it."""
         self._requests.put(_Source(file, prefix.encode(), sinks))
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="procguard-tee", daemon=True)
+            self._thread = essential_threads.thread("procguard-tee", self._run)
             self._thread.start()
 
     def flush_and_close_files(self, timeout_s: float = FLUSH_TIMEOUT_S) -> bool:

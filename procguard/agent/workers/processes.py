@@ -6,7 +6,6 @@ global ranks or rendezvous.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
@@ -15,6 +14,7 @@ from pathlib import Path
 from procguard.agent.link import GroupLink
 from procguard.agent.spec import OnAgentDeath
 from procguard.config.worker import LogRotation, WorkerConfig, parse_worker
+from procguard.containment.essential import essential_threads
 from procguard.errors import NodeUnfit, UsageError
 from procguard.process.events import WorkerEvent
 from procguard.process.exits import Stop, StopReason
@@ -116,9 +116,7 @@ class Workers:
         for name, config in self._configs.items():
             self._manager.register_worker_config(name, config.model_copy(update=ending))
         futures = {name: self._manager.begin_stop(name, stop) for name in self._configs}
-        threading.Thread(
-            target=_report_when_stopped, args=(futures, on_stopped), name="procguard-stop", daemon=True
-        ).start()
+        essential_threads.thread("procguard-stop", _report_when_stopped, futures, on_stopped).start()
 
     def kill(self, stop: Stop) -> None:
         """Send SIGKILL to all workers without waiting."""

@@ -116,13 +116,17 @@ class StoreHost:
         self._kill_and_reap()
 
     def _serve(self) -> None:
+        try:
+            self._answer_requests()
+        finally:
+            with suppress(OSError):
+                self._listener.shutdown(socket.SHUT_RDWR)  # or rank 0 would hang waiting for a reply
+
+    def _answer_requests(self) -> None:
         while not self._is_closed:
             try:
                 worker = self._listener.accept()[0]
             except OSError:
-                with suppress(OSError):
-                    # ``accept`` failed. Shut down the socket, or rank 0 would hang waiting for a reply.
-                    self._listener.shutdown(socket.SHUT_RDWR)
                 return
             with worker, suppress(OSError, ValueError):
                 worker.settimeout(ANSWER_TIMEOUT_S)

@@ -111,5 +111,11 @@ def run() -> None:
     if family:
         # Begin with the IP version over which the trainer has reached the lighthouse.
         answered_over_ipv6[host, int(port)] = family == "6"
-    main(host, int(port), bytes.fromhex(topic))
+    try:
+        main(host, int(port), bytes.fromhex(topic))
+    except Exception as error:
+        from procguard.containment import error_log
+
+        error_log.record_if_internal(error, "listener", "a listener has exited")
+        raise
     os._exit(0)  # no cleanup remains, and interpreter shutdown takes 5 ms

@@ -25,8 +25,9 @@ from math import inf
 from typing import NamedTuple, Protocol
 
 from procguard.client.membership.listener_hosts import Listener
+from procguard.containment.essential import essential_threads
 from procguard.system.promptness import request_short_time_slice
-from procguard.system.threads import JobRunner
+from procguard.system.threads import JobRunner, report_background_error
 from procguard.system.wakeup import Wakeup
 from procguard.wire.diagnosis_messages import Abort, Diagnose
 from procguard.wire.listener_messages import (
@@ -163,7 +164,7 @@ class ListenerSupervisor:
         self._selector = selector or selectors.DefaultSelector()
         self._wakeup = Wakeup()
         self._selector.register(self._wakeup, selectors.EVENT_READ)
-        self._thread = threading.Thread(target=self._run, name="procguard-failures", daemon=True)
+        self._thread = essential_threads.thread("procguard-failures", self._run)
 
     def start_listeners(self, joining: Joining) -> None:
         """Start the first listeners. Call this before joining, so that they start up in the meantime."""
@@ -319,6 +320,7 @@ class ListenerSupervisor:
         try:
             listener = slot.start()
         except Exception as error:  # noqa: BLE001 - resource limits raise various exception types
+            report_background_error(error)
             self._back_off(slot)
             slot.is_starting = False
             if str(error) != slot.last_start_error:  # do not repeat the warning on every retry

@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from procguard.client.membership.session import Reconnect, ToLighthouse
 from procguard.client.rendezvous.session import NodeSession
+from procguard.containment.essential import essential_threads
 from procguard.errors import ProtocolError
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
@@ -46,7 +47,7 @@ class SessionThread:
         self._is_closed = False
         self._transport = transport
         self._wakeup = Wakeup()
-        self._thread = threading.Thread(target=self._run, name="procguard-rendezvous", daemon=True)
+        self._thread = essential_threads.thread("procguard-rendezvous", self._run)
         self._thread.start()
 
     def wake(self) -> None:

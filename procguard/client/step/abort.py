@@ -19,6 +19,7 @@ from typing import Protocol
 from procguard.client.console import internal_id, recovery_level
 from procguard.client.healing.transport import CheckpointTransport
 from procguard.client.step.fence import DEPARTURE_GRACE_S, Fence, Outcome
+from procguard.containment.error_log import record_failed_step
 from procguard.wire.diagnosis_messages import Abort
 from procguard.wire.messages import Cause, Incarnation, Notice, Quorum, QuorumId, Regroup
 
@@ -116,7 +117,8 @@ class FencedAbort:
         # Call ``pg.abort`` outside the lock, because it runs callbacks that reenter this object.
         try:
             self._pg.abort(quorum_id.packed)
-        except Exception:  # noqa: BLE001 - the failure-handling thread must survive a backend error
+        except Exception as error:  # noqa: BLE001 - the failure-handling thread must survive a backend error
+            record_failed_step(error)
             _log.exception("The process group could not abort quorum %s", quorum_id)
         _log.info("Quorum %s aborted: %s", quorum_id, reason)
 

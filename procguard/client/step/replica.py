@@ -49,6 +49,7 @@ from procguard.client.step.work import (
     timeout_or_default,
     writable_view,
 )
+from procguard.containment.error_log import record_failed_step
 from procguard.env import OnNonfinite
 from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
 from procguard.wire.messages import Divergence, Notice, Participant, Phase
@@ -117,6 +118,7 @@ class Replica(StepDriver):
             self._fail(current, UsageError(str(error)))
             raise
         except Exception as error:  # noqa: BLE001 - backend errors and read-only buffers fail the step
+            record_failed_step(error)
             self._fail(
                 current, without_frames(error), from_training_loop=not isinstance(error, ProcGuardError)
             )

@@ -25,6 +25,7 @@ from procguard.client.step.heal_transfer import fetch_state
 from procguard.client.step.machine import Round
 from procguard.client.step.recorder import StepRecorder
 from procguard.client.step.train_state import Phases, TrainState
+from procguard.containment.error_log import record_failed_step
 from procguard.errors import CheckpointError, UnsupportedState
 from procguard.wire.messages import Failure, Phase, Quorum
 
@@ -107,6 +108,7 @@ class StateExchange:
             with current.queued_cuda_work.wait_and_use_side_stream():
                 return encode(self._state.save(timeout.total_seconds(), current.snapshot))
         except Exception as error:  # noqa: BLE001 - the script's setup may be incomplete
+            record_failed_step(error)
             _log.info("Fetching the whole state, because this replica's cannot be read yet: %r", error)
             return None
 

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from procguard.client.healing.shards import Unpacker, needs_unpacking, pack
 from procguard.client.healing.state_tree import by_path, find_reassigned_scalar, matches_any_key, transform
+from procguard.containment.error_log import record_failed_step
 from procguard.errors import CheckpointError, UsageError, without_frames
 from procguard.wire.messages import Phase
 
@@ -168,6 +169,7 @@ class TrainState:
         try:
             return self.parts()
         except Exception as error:  # noqa: BLE001 - save() re-raises this if a peer needs the state
+            record_failed_step(error)
             return without_frames(error)
 
     def find_scalar_set_since(self, snapshot: Snapshot | None) -> str | None:
@@ -216,6 +218,7 @@ class TrainState:
             self.load_progress(state["procguard"])
             self.gradient_norms = state["procguard"].get("gradient_norms", [])
         except Exception as error:
+            record_failed_step(error)
             self.progress = Progress(commit_failures=self.progress.commit_failures)
             raise CheckpointError(f"the fetched state could not be loaded: {error!r}") from error
 
@@ -242,6 +245,7 @@ class TrainState:
                 )
                 self._parts[key].load(state["user"][key])
             except Exception as error:  # noqa: BLE001 - setup may be incomplete; reload() retries later
+                record_failed_step(error)
                 _log.info("The state %r will be loaded before the first step: %r", key, error)
 
     def reload(self) -> bool:

@@ -32,6 +32,7 @@ from procguard.report.accounting.pauses import (
     deduct,
 )
 from procguard.report.record import (
+    INTERNAL_ERROR,
     Incident,
     LaunchRecord,
     Note,
@@ -113,7 +114,8 @@ def explain(record: LaunchRecord, incident: Incident, note: Note) -> None:
     explained = replace(incident, root_cause=note.root_cause, line=note.line or incident.line)
     if incident.kind == "departure":
         explained = _reclassify_as_hang(record, explained, note.began_at)
-    if note.culprits and explained.kind == "failure":  # the first rank to exit may only have lost its peer
+    # The first rank to exit may only have lost its peer, and a bug in ProcGuard is no host's fault.
+    if (note.culprits or note.root_cause.startswith(INTERNAL_ERROR)) and explained.kind == "failure":
         retract_failure(record, incident.hosts)
         count_failure(record, note.culprits)
         explained = replace(explained, hosts=note.culprits, has_culprits=True)

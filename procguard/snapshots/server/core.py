@@ -27,6 +27,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
+from contextvars import copy_context
 from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
@@ -34,6 +35,7 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
+from procguard.containment.essential import essential_threads
 from procguard.containment.parts import SNAPSHOTS
 from procguard.env import DIRECTORY_REPORT
 from procguard.errors import ProtocolError, UsageError
@@ -191,6 +193,10 @@ class SnapshotServer:
         """Call before ``close`` if all workers of the job have exited with 0."""
         self._writer.endings.record_success()
 
+    def write_on_success(self, directory: str, name: str, text: str) -> None:
+        """Have ``close`` write a file in a checkpoint directory, if ``record_success`` precedes it."""
+        self._writer.endings.write_on_success(locate(directory), name, text)
+
     def hand_over(self) -> None:
         """Call before the job continues without this node, which keeps running. See ``SnapshotWriter``."""
         self._writer.hand_over()
@@ -198,6 +204,10 @@ class SnapshotServer:
     def save(self, lost: Collection[int] = ()) -> None:
         """Start writing the newest snapshot, because training cannot continue. See ``SnapshotWriter``."""
         self._writer.save(lost)
+
+    def finish_writing(self) -> None:
+        """Write as ``close`` does, but free nothing. Any thread may call this."""
+        self._writer.close()
 
     def close(self) -> None:
         """Write the newest snapshot to disk unless it is already there, and free the memory."""
@@ -227,7 +237,7 @@ class SnapshotServer:
             return
         resources.callback(server.shutdown, socket.SHUT_RDWR)  # wakes accept()
         self._socket_path = path
-        start_thread("procguard-snapshots", self._accept, server)
+        essential_threads.thread("procguard-snapshots", copy_context().run, self._accept, server).start()
 
     def _accept(self, server: socket.socket) -> None:
         with suppress(OSError):

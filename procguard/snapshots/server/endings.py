@@ -23,6 +23,8 @@ class Endings:
     def __init__(self) -> None:
         self._finished_steps: dict[Location, int] = {}
         self._unconfirmed_ends: set[Location] = set()
+        self._files: dict[tuple[Location, str], str] = {}
+        self._has_succeeded = False
 
     def record_finish(self, path: Location, step: int) -> None:
         """Have ``write`` add the metadata for ``dcp.load``, which a large checkpoint lacks at first."""
@@ -37,13 +39,20 @@ class Endings:
         """
         self._unconfirmed_ends.add(path)
 
+    def write_on_success(self, path: Location, name: str, text: str) -> None:
+        self._files[path, name] = text
+
     def record_success(self) -> None:
+        self._has_succeeded = True
         self._unconfirmed_ends.clear()
 
     def write(self, on_progress: Callable[[], None]) -> None:
         for path in tuple(self._unconfirmed_ends):
             with suppress(OSError):
                 CheckpointDirectory(path).storage.delete(ENDED_FILE)
+        for (path, name), text in self._files.items() if self._has_succeeded else ():
+            with suppress(OSError):
+                CheckpointDirectory(path).storage.put(name, text.encode())
         for path, step in tuple(self._finished_steps.items()):
             _add_dcp_metadata(CheckpointDirectory(path), step, on_progress)
 

@@ -12,6 +12,7 @@ import torch
 
 from procguard.adapters.auto.mode import ModeChoice
 from procguard.adapters.torch import Checkpointer, prepare
+from procguard.client.on_success import read_deferred
 from procguard.errors import UsageError
 from procguard.snapshots.state_keys import OLD_LOOP_KEY
 
@@ -79,3 +80,6 @@ def test_the_steps_of_trainings_add_up_and_only_a_skipped_training_is_an_error(t
     train(shortened, 30)
     shortened.check_at_exit()
     assert codes == [2]
+    monkeypatch.setenv("PROCGUARD_ON_SUCCESS_FILE", str(tmp_path / "deferred"))
+    shortened.check_at_exit(is_certain=False)
+    assert codes == [2] and read_deferred(tmp_path / "deferred")[0].error

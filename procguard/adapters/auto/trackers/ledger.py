@@ -22,6 +22,7 @@ import msgspec
 
 from procguard.adapters.auto.trackers.errors import tolerating_errors
 from procguard.adapters.auto.trackers.journal import Journal
+from procguard.client.on_success import Deferred, defer
 from procguard.containment.parts import TRACKERS
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
@@ -51,6 +52,8 @@ class _Content(msgspec.Struct):
     """Where the job was when it wrote this. Release c66d7425 did not record that."""
     rewind: str = ""
     """The job's latest rewind when it wrote this."""
+    end_token: str = ""
+    """If the launcher has stored this text too, the script has succeeded despite ``is_unfinished``."""
 
 
 class Ledger:
@@ -67,6 +70,7 @@ class Ledger:
         self.rank = next(filter(None, map(os.environ.get, RANK_VARIABLES)), "0")
         self._directory = directory
         self._name = f"{DIRECTORY}/rank-{self.rank}.json"
+        self._confirmation = f"{DIRECTORY}/rank-{self.rank}.ended"
         self._storage = storage_at(directory, RETRY_S)
         self._content = _Content()
         self._counts = Counter[str]()
@@ -81,12 +85,18 @@ class Ledger:
                 self._content = _Content()
             elif not TrainerSettings.read().restart_count:
                 self._check_relaunch()
+            self._read_confirmation()
         # Each use of the rewind command leaves a new ID.
         if self._content.rewind != rewind:
             self._content.rewind = rewind
             self._abandon_all()
         self._content.directory = canonical(directory)
         self.was_unfinished = self._content.is_unfinished
+
+    def _read_confirmation(self) -> None:
+        token = self._content.end_token
+        if token and self._storage.read(self._confirmation, BYTES_MAX) == token.encode():
+            self._content.is_unfinished = False
 
     def _abandon_all(self) -> None:
         """Abandon all metrics so far. ``abandoned_entries`` counts them once their run is opened."""
@@ -186,7 +196,17 @@ class Ledger:
     @TRACKERS.function()
     def set_unfinished(self, is_unfinished: bool) -> None:
         self._content.is_unfinished = is_unfinished
+        self._content.end_token = ""
         self._write()
+
+    def record_end(self, *, is_certain: bool) -> None:
+        """Record that the script has succeeded. Unless that ``is_certain``, the launcher must confirm it."""
+        token = uuid4().hex
+        if is_certain or not defer(Deferred(file=(str(self._directory), self._confirmation, token))):
+            self.set_unfinished(False)
+        else:
+            self._content.end_token = token
+            self._write()
 
     @TRACKERS.function()
     def note_last_checkpoint(self, *, has_failed: bool) -> None:

@@ -98,10 +98,11 @@ class Runs:
             # With this, the next launch can detect that the user has deleted checkpoints.
             self.ledger.note_last_checkpoint(has_failed=has_failed)
 
-    def script_ended(self) -> None:
+    def script_ended(self, *, is_certain: bool = True) -> None:
         if self._has_trained and self.ledger.exists():  # a script may delete its checkpoint directory
-            self.ledger.set_unfinished(False)
+            self.ledger.record_end(is_certain=is_certain)
 
+    @TRACKERS.function(otherwise={"positions": {}, "closed": []})
     def layout(self) -> RunsRecord:
         """Stand in for ``save`` when a resume needs only the record's form, so that nothing is flushed."""
         return {"positions": {}, "closed": []}

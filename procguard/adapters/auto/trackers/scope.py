@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 
 from procguard.adapters.auto.mode import ModeChoice, Training
 from procguard.containment.boundary import disabled_names
-from procguard.containment.causes import must_propagate
 from procguard.containment.parts import TRACKERS
 from procguard.errors import UsageError
 
@@ -61,6 +60,7 @@ class Scope:
                 return self._runs[mode.directory]
         return None
 
+    @TRACKERS.function(otherwise=nullcontext(), even_if_off=True)
     def following(self, training: Training | None) -> AbstractContextManager[None]:
         runs = self.runs()
         return runs.following(training) if runs and training else nullcontext()
@@ -76,10 +76,10 @@ class Scope:
             self._mode = mode
 
     @TRACKERS.function()
-    def script_ended(self) -> None:
+    def script_ended(self, *, is_certain: bool = True) -> None:
         if self._pid == os.getpid():
             for runs in self._runs.values():
-                runs.script_ended()
+                runs.script_ended(is_certain=is_certain)
 
     def patch(self, owner: Any, name: str, wrapper: Method, *, is_collective: bool = False) -> None:
         """Replace a function of a class or module with ``wrapper(runs, original, ...)``, while in scope.
@@ -94,33 +94,9 @@ class Scope:
                 return original(*args, **kwargs)
             if is_collective:
                 return wrapper(runs, original, *args, **kwargs)
-            return _call_contained(partial(wrapper, runs), original, args, kwargs)
+            return TRACKERS.call_wrapped(partial(wrapper, runs), original, args, kwargs)
 
         setattr(owner, name, patched)
-
-
-def _call_contained(wrapper: Method, function: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Call ``wrapper(function, ...)``. After an error of the wrapper, the script's call takes effect once."""
-    results: list[Any] = []
-    errors: list[Exception] = []
-
-    @wraps(function)
-    def recorded(*args: Any, **kwargs: Any) -> Any:
-        try:
-            results.append(function(*args, **kwargs))
-        except Exception as error:
-            errors.append(error)
-            raise
-        return results[-1]
-
-    if TRACKERS.is_on:
-        try:
-            return wrapper(recorded, *args, **kwargs)
-        except Exception as error:
-            if error in errors or must_propagate(error):
-                raise
-            TRACKERS.record(error)
-    return results[-1] if results else function(*args, **kwargs)
 
 
 scope = Scope()

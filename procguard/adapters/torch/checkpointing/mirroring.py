@@ -121,42 +121,48 @@ class Mirroring:
         if len(addresses) < len(set(self._nodes)):  # some node has mirrors disabled, or cannot listen
             self.drop()
             return False
+        target = self._connect(session, kept, addresses)
+        is_paired = all(ranks.gather(target is not None))
+        self.newest = Mirrored(kept.name, kept.step, time.time()) if kept else None
+        if is_paired and target and kept and kept.name not in self._held[target.ranks[0]]:
+            self.send(kept.by_rank[ranks.rank].slot, kept.name)
+        return is_paired
+
+    @parts.MIRRORS.function()
+    def _connect(self, session: str, kept: Snapshot | None, addresses: list[_NodeAddress]) -> Peer | None:
+        """Prepare this rank's copies. Return their target, or None if that fails."""
+        rank = self._ranks.rank
         peers = [address.peer for address in addresses]
-        this_node = next(index for index, peer in enumerate(peers) if ranks.rank in peer.ranks)
+        this_node = next(index for index, peer in enumerate(peers) if rank in peer.ranks)
         target_of = targets([address.hostname for address in addresses])
         target_name, target = addresses[target_of[this_node]]
         self._target = f"{target_name} ({target.host}, port {target.port})"
-        is_paired = True
         try:
-            if ranks.rank == self._local_ranks[0]:
+            if rank == self._local_ranks[0]:
                 sender = peers[target_of.index(this_node)]  # the node whose target is this one
                 # Apart from the copies, each node watches the heartbeats of the next one, to notice its loss.
                 next_node = peers[(this_node + 1) % len(peers)]
                 self._link.pair(session, sender.ranks, keep=kept.name if kept else "", watch=next_node)
-            self._link.open(session, ranks.rank, target)
+            self._link.open(session, rank, target)
         except OSError as error:
             _log.warning("Snapshots are not mirrored, %s: %s", CONSEQUENCE, error)
-            is_paired = False
-        is_paired = all(ranks.gather(is_paired))
-        self.newest = Mirrored(kept.name, kept.step, time.time()) if kept else None
-        if is_paired and kept and kept.name not in self._held[target.ranks[0]]:
-            self.send(kept.by_rank[ranks.rank].slot, kept.name)
-        return is_paired
+            return None
+        return target
 
     def _exchange_addresses(self, *, offers_own: bool) -> list[_NodeAddress]:
         """Return the addresses of the nodes that accept mirrors, from their first ranks. Collective."""
-        offer = None
-        try:
-            if offers_own and self._ranks.rank == self._local_ranks[0]:
-                host = healing_address(reachable_address(TrainerSettings.read().master_addr))
-                offer = [
-                    socket.gethostname(),
-                    msgspec.to_builtins(self._link.listen(host, self._local_ranks)),
-                ]
-        except (OSError, ConfigError) as error:
-            _log.warning("Snapshots are not mirrored, %s: %s", CONSEQUENCE, error)
+        offer = self._listen() if offers_own and self._ranks.rank == self._local_ranks[0] else None
         offers = filter(None, self._ranks.gather(offer))
         return [_NodeAddress(hostname, msgspec.convert(peer, resolved(Peer))) for hostname, peer in offers]
+
+    @parts.MIRRORS.function()
+    def _listen(self) -> list[object] | None:
+        try:
+            host = healing_address(reachable_address(TrainerSettings.read().master_addr))
+            return [socket.gethostname(), msgspec.to_builtins(self._link.listen(host, self._local_ranks))]
+        except (OSError, ConfigError) as error:
+            _log.warning("Snapshots are not mirrored, %s: %s", CONSEQUENCE, error)
+            return None
 
     def begin(self, snapshot: str, step: int) -> None:
         """Record that a snapshot will be mirrored. ``send`` follows when it is sealed."""

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
+from procguard.containment.error_log import record_failed_step
 from procguard.errors import without_frames
 from procguard.system.cuda.threads import on_device
 
@@ -154,6 +155,7 @@ def _report_result(operation: Operation) -> None:
         try:
             problem = operation.get_error()
         except Exception as error:  # noqa: BLE001  # any PyTorch error means that the operation failed
+            record_failed_step(error)
             problem = without_frames(error)
         operation.on_complete(problem)
 

@@ -43,6 +43,7 @@ from procguard.adapters.torch.groups.nccl import NcclBackend
 from procguard.adapters.torch.groups.payload import Payload, new_pool
 from procguard.adapters.torch.groups.quorum import Backend, TorchQuorum, WaitHandles, backend_error
 from procguard.adapters.torch.groups.store import await_ranks, missing_ranks, sync_stores
+from procguard.containment.error_log import record_failed_step
 from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
 ABORT_GRACE_S = 0.3
@@ -270,6 +271,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
                 try:
                     connect()
                 except Exception as error:  # noqa: BLE001 # configure() re-raises the error
+                    record_failed_step(error)
                     if wait([quorum.connect_task.future], ABORT_GRACE_S).done:
                         return  # the quorum has already connected or been aborted
                     if not isinstance(error, CollectiveError):

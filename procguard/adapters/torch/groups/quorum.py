@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, Protocol
 from procguard.adapters.collective.fenced_group import GroupQuorum, QuorumConfig, Task
 from procguard.adapters.torch.groups.completion import OnComplete
 from procguard.adapters.torch.groups.payload import Payload
+from procguard.containment.error_log import record_failed_step
 from procguard.errors import CollectiveError, DeviceConflict, without_frames
 
 
@@ -90,6 +91,7 @@ class TorchQuorum(GroupQuorum):
                 try:
                     return backend.allreduce(payload, partial(self._on_complete, task, check))
                 except Exception as raised:  # noqa: BLE001 # reported through the task's future
+                    record_failed_step(raised)
                     problem = without_frames(raised)
         self._on_complete(task, check, problem)
         return WaitHandles()

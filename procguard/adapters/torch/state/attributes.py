@@ -45,6 +45,7 @@ from procguard.adapters.torch.state.signatures import (
     tensor_signature,
 )
 from procguard.adapters.torch.state.values import SCALARS, TYPE_KEY, tag_of
+from procguard.containment.error_log import record_skipped_value
 
 ROOTS = attribute_loading.ROOTS
 _MISSING = object()
@@ -243,7 +244,8 @@ class Attributes:
             # The IDs reveal a list of samples that the script has reordered in place.
             rows = list(map(id, value)) if is_short_list else None
             return _TOO_LARGE, id(value), partial_signature(value, self.graph), rows
-        except Exception:  # noqa: BLE001  # an unusual value must not end a healthy job
+        except Exception as error:  # noqa: BLE001  # an unusual value must not end a healthy job
+            record_skipped_value(error)
             return _TOO_LARGE, id(value)
 
     def _record(
@@ -309,7 +311,8 @@ class Attributes:
         encoder.is_in_dataset = watch.node.is_data
         try:
             return encoder.encode(value)
-        except Exception:  # noqa: BLE001  # the script's methods must not end a healthy job
+        except Exception as error:  # noqa: BLE001  # the script's methods must not end a healthy job
+            record_skipped_value(error)
             return omitted(value)
         finally:
             encoder.is_in_dataset = False
@@ -323,6 +326,7 @@ class Attributes:
                 state = declaration.save()
             encoded = None if type(state) is dict and not state else encoder.encode(state)
         except Exception as error:  # noqa: BLE001  # the script itself may never call it
+            record_skipped_value(error)
             if (path := self.graph.path_of(owner)) in self._working:
                 self.failure = f"{path}.state_dict() raised {error!r:.200}"
             return omitted(error)

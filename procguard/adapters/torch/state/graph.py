@@ -33,6 +33,7 @@ from torch.utils.data import Sampler
 
 from procguard.adapters.torch.state import objects
 from procguard.adapters.torch.state.values import SCALARS
+from procguard.containment.error_log import record_skipped_value
 
 ITEMS_MAX = 10_000
 DATA_ITEMS_MAX = 256
@@ -120,6 +121,7 @@ class ObjectGraph:
             try:
                 self._visit(node)
             except Exception as error:  # noqa: BLE001  # an unusual object must not end a healthy job
+                record_skipped_value(error)
                 self.unexamined.append(f"{node.path} ({type(error).__name__})")
 
     def path_of(self, value: Any) -> str | None:

@@ -51,6 +51,7 @@ from procguard.adapters.torch.state.values import (
     tag_of,
 )
 from procguard.arrays.dtensors import is_dtensor
+from procguard.containment.causes import is_unrelated_to_value
 
 NUMBERS_FROM = 256
 """A longer list of numbers is stored as an array, which a snapshot copies much faster."""
@@ -306,7 +307,9 @@ class ObjectDecoder(Decoder):
             live = None
         try:
             declaration.load(self.declared(path, saved, live))
-        except Exception as error:  # noqa: BLE001  # the script itself may never call it
+        except Exception as error:  # the script itself may never call it
+            if is_unrelated_to_value(error):
+                raise
             self.lost.append(f"{path} (loading its state raised {error!r:.200})")
 
     def decode(self, saved: Any, live: Any) -> Any:

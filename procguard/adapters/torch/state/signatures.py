@@ -31,6 +31,7 @@ from procguard.adapters.torch.state.graph import (
 )
 from procguard.adapters.torch.state.values import SCALARS
 from procguard.arrays.dtensors import local
+from procguard.containment.error_log import skipping_unusual_values
 
 SMALL_NUMEL = 256
 SAMPLED_ITEMS = 64
@@ -74,7 +75,7 @@ def partial_signature(value: Any, graph: ObjectGraph) -> Any:
         return value.shape, None if value.is_inference() else internals.version_of(value)
     if not isinstance(value, objects.CONTAINERS):
         return getattr(value, "shape", None)
-    with suppress(Exception):  # see ``Attributes``, which must not fail either
+    with skipping_unusual_values():
         return len(value), signature(list(islice(value, SAMPLED_ITEMS)), graph, is_data=True)
     return len(value)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from contextlib import closing, contextmanager
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +16,7 @@ from procguard.adapters.auto.trackers.journal import Journal
 from procguard.adapters.auto.trackers.ledger import DIRECTORY, Ledger
 from procguard.adapters.auto.trackers.runs import Runs
 from procguard.adapters.auto.trackers.scope import scope
+from procguard.client.on_success import read_deferred
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Job
 from procguard.snapshots.owners import claim
@@ -87,6 +89,17 @@ def test_each_program_of_a_shell_script_has_its_own_runs(tmp_path, monkeypatch):
         ledger = Ledger(tmp_path)
         found.append(ledger.first_value(ledger.next_run_key("run"), process))
     assert found == [0, 1, 0, 1]
+
+
+def test_an_exit_with_an_unknown_status_finishes_the_job_once_the_launcher_confirms_it(tmp_path, monkeypatch):
+    monkeypatch.setenv("PROCGUARD_ON_SUCCESS_FILE", str(tmp_path / "deferred"))
+    for launch in range(2):  # the first launch's confirmation must not count for the second
+        new_entries(tmp_path, "", 0, "a")
+        Ledger(tmp_path).record_end(is_certain=False)
+        assert Ledger(tmp_path).was_unfinished
+        directory, name, text = read_deferred(tmp_path / "deferred")[launch].file
+        Path(directory, name).write_text(text)
+        assert not Ledger(tmp_path).was_unfinished
 
 
 def test_a_job_without_trackers_writes_nothing(tmp_path):

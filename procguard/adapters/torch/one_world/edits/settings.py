@@ -30,6 +30,7 @@ from procguard.adapters.torch.model.optimizer_state import OptimizerList
 from procguard.adapters.torch.one_world.edits.fingerprints import BaseModel, describe_dataset
 from procguard.adapters.torch.one_world.edits.schedules import STOCK_FUNCTION, stock_functions
 from procguard.adapters.torch.one_world.edits.traits import STRUCTURE, model_traits, selection_of
+from procguard.containment.error_log import record_skipped_value
 from procguard.snapshots.trainings.identity import Identity
 from procguard.system.decoding import resolved
 from procguard.system.logs import once_per_console
@@ -203,7 +204,8 @@ def _decoded(base_model: str) -> BaseModel:
 def _unless_unusual(describe: Callable[[], T]) -> T | None:
     try:
         return describe()
-    except Exception:  # noqa: BLE001  # an unusual tensor or dataset must not end a healthy job
+    except Exception as error:  # noqa: BLE001  # an unusual tensor or dataset must not end a healthy job
+        record_skipped_value(error)
         _log.debug("An edit of the model or the data will not be reported", exc_info=True)
         return None
 

@@ -37,6 +37,7 @@ from procguard.adapters.torch.replicas.gradients.running_statistics import Runni
 from procguard.adapters.torch.replicas.loop.state import contribution_of
 from procguard.arrays.dtensors import local
 from procguard.client.step.replica import Replica
+from procguard.containment.error_log import record_failed_step
 from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
 
 POSITION = 0
@@ -240,6 +241,7 @@ class Reduction:
         except UsageError:
             raise
         except Exception as error:  # noqa: BLE001  # e.g. no quorum; should_commit raises the error again
+            record_failed_step(error)
             self.fail(error)
             return 1.0
 
@@ -308,6 +310,7 @@ class Reduction:
         except UsageError:
             raise
         except Exception as error:  # noqa: BLE001  # report it instead of raising it into autograd
+            record_failed_step(error)
             self.fail(error)
             return None
         self._works.append(work)

@@ -15,7 +15,6 @@ import ast
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -28,6 +27,7 @@ from procguard.adapters.torch.state.graph import ObjectGraph
 from procguard.adapters.torch.state.objects import is_array, members_of
 from procguard.adapters.torch.state.signatures import is_dense
 from procguard.adapters.torch.state.values import SCALARS
+from procguard.containment.error_log import skipping_unusual_values
 
 LEAVES_MAX = 1024
 CHECKSUMS_MAX = 16
@@ -135,7 +135,7 @@ def watch_batch(batch: Any) -> Callable[[], Any]:
     This is not part of the check. ``tracker`` uses it to detect a cache of batches, as in
     ``itertools.cycle``.
     """
-    with suppress(Exception):  # an unusual batch must not end a healthy job
+    with skipping_unusual_values():
         for leaf in islice(_leaves(batch), LEAVES_MAX):
             if isinstance(leaf, (torch.Tensor, np.ndarray)):
                 return weakref.ref(leaf)

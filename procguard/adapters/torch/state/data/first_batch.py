@@ -21,6 +21,7 @@ from procguard.adapters.torch.state.attributes import Attributes, AttributesReco
 from procguard.adapters.torch.state.data import contents
 from procguard.adapters.torch.state.data.records import FirstBatchRecord, RandomState
 from procguard.adapters.torch.state.data.workers import Worker
+from procguard.containment.error_log import skipping_unusual_values
 from procguard.system.logs import once_per_console
 
 _log = logging.getLogger(__name__)
@@ -63,7 +64,7 @@ class FirstBatch:
     def arrived(self, batch: Any) -> None:
         record, self._requested = self._requested, None
         if record is not None:
-            with suppress(Exception):
+            with skipping_unusual_values():
                 record["checksums"] = contents.checksums_of(batch)
                 self._loaded = record
                 self._is_of_this_pass = True
@@ -76,7 +77,7 @@ class FirstBatch:
             return None
         record = self._loaded.copy()
         record["state"] = record["state"] and stored(record["state"])
-        with suppress(Exception):
+        with skipping_unusual_values():
             # The dataset may have changed since that pass, so also store which rows it selects now.
             if not (is_in_pass and self._is_of_this_pass):
                 record["selection"] = contents.selection_of(self._attributes.graph)
@@ -93,7 +94,7 @@ class FirstBatch:
         # versa.
         if bool(loader.num_workers) != (saved["base_seed"] is not None):
             return
-        with suppress(Exception):
+        with skipping_unusual_values():
             # A record has a ``selection`` of rows only if its pass had ended. An epoch hook may since have
             # changed how those rows are loaded, so a difference in the same rows proves nothing (None).
             selection = saved["selection"]

@@ -27,6 +27,7 @@ from procguard.adapters.torch.state.data.position import DataPosition, for_other
 from procguard.adapters.torch.state.data.records import FollowedRecord, PositionRecord
 from procguard.adapters.torch.state.data.replay import Source
 from procguard.adapters.torch.state.data.tracker import LoaderTracker
+from procguard.containment.error_log import skipping_unusual_values
 
 _ITER = -1
 """Stands for the ``iter`` call among the indices of the fetches."""
@@ -309,6 +310,6 @@ def rescaled(saved: FollowedRecord, length: int | None, factor: float, per_step:
 
 
 def _checksums(batch: Any) -> list[int]:
-    with suppress(Exception):  # an unusual batch must not end a healthy job
+    with skipping_unusual_values():
         return checksums_of(batch)
     return []

@@ -19,6 +19,7 @@ from procguard.adapters.torch.state.description.hugging_face import (
 )
 from procguard.adapters.torch.state.description.lightning import Hyperparameters
 from procguard.adapters.torch.state.description.live_model import LiveModel
+from procguard.containment.error_log import record_skipped_value
 from procguard.snapshots.export.description import DESCRIPTION_KEY, Description
 
 
@@ -61,4 +62,5 @@ class ModelDescription:
         try:
             yield
         except Exception as error:  # noqa: BLE001  # an export reports it, and training does not need it
+            record_skipped_value(error)
             self._description.problems[field] = f"{type(error).__name__}: {error!s:.300}"

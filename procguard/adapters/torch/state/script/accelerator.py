@@ -46,7 +46,8 @@ class AcceleratorCounts:
 def accelerator_of(model: Any, optimizers: Sequence[Any]) -> Any:
     """Return the ``Accelerator`` that has prepared the model or one of the unwrapped optimizers, or None."""
     kind = getattr(sys.modules.get("accelerate.accelerator"), "Accelerator", None)
-    if kind is None:
+    # The search is slow, and Transformers imports Accelerate even for a script that does not use it.
+    if kind is None or not sys.modules["accelerate.state"].is_initialized():
         return None
     given = {id(model), *map(id, optimizers)}
     # A prepared object has no reference to its Accelerator.
