@@ -77,9 +77,12 @@ def test_the_line_is_printed_if_the_launch_directory_is_missing(lines_of_process
     assert len(lines_of_process({"torch": "19.0"}, PROCGUARD_LAUNCH_DIRECTORY=tmp_path / "deleted")) == 1
 
 
-def test_a_failure_to_print_the_line_does_not_reach_the_script(lines_of_process, monkeypatch):
+def test_a_failure_to_print_the_line_does_not_reach_the_script(
+    lines_of_process, monkeypatch, internal_errors
+):
     monkeypatch.setattr(tested_versions._log, "filters", [lambda record: 1 / 0])
-    assert lines_of_process({"torch": "19.0"}) == []
+    (line,) = lines_of_process({"torch": "19.0"})
+    assert "internal error" in line and internal_errors()
 
 
 @pytest.mark.integration
