@@ -74,6 +74,16 @@ def test_a_certain_deadlock_is_named_and_restarted_without_the_timeout(job, act,
 
 
 @pytest.mark.release
+@pytest.mark.xfail(ON_GPU, strict=True, reason="a receive that waits on the GPU is no evidence of a cycle")
+def test_a_cycle_of_receives_between_connected_ranks_is_restarted_without_the_timeout(job):
+    pytest.importorskip("torch")
+    (launcher,) = StandstillJob(job, "cycle_of_receives_between_connected_ranks").launchers
+    found = launcher.expect("Possible hang|Starting restart 1")[0]
+    launcher.lose()
+    assert found == "Starting restart 1"
+
+
+@pytest.mark.release
 def test_without_a_spare_all_nodes_name_a_broken_link_and_wait_for_it_after_one_restart(job):
     pytest.importorskip("torch")
     world = StandstillJob(job, "large_collective", nodes=3)

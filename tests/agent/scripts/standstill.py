@@ -164,6 +164,15 @@ def cycle_of_receives():
     dist.recv(ones(1), (rank + 1) % 3)
 
 
+def cycle_of_receives_between_connected_ranks():
+    for sender, receiver in ((1, 0), (2, 1), (0, 2)):
+        if rank == sender:
+            dist.send(ones(1), receiver)
+        elif rank == receiver:
+            dist.recv(ones(1), sender)
+    cycle_of_receives()
+
+
 def stopped_rank():
     if rank == 1:
         os.kill(os.getpid(), signal.SIGSTOP)

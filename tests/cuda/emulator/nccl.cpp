@@ -18,6 +18,7 @@
 #include <cstring>
 #include <memory>
 #include <random>
+#include <set>
 #include <thread>
 
 #include "mesh.h"
@@ -82,6 +83,7 @@ struct ncclComm {
   std::atomic<int> users{0};  // background calls and kernels
   Mesh bootstrap{aborted}, network{aborted};
   bool is_connected[2] = {};  // for small and for large messages
+  std::set<int> connected_peers;  // for sends and receives
   LaunchOrder order;
   std::string id;
   int splits = 0;
@@ -122,7 +124,21 @@ struct ncclComm {
     return ncclInvalidUsage;
   }
 
+  // The first send to a peer, or receive from it, waits on the host for that peer's first call
+  // (ncclTransportP2pSetup in src/transport.cc). Unlike there, one exchange connects both directions.
+  bool connect_peers(const Kernel& kernel) {
+    int sent = 0, received = 0;
+    std::vector<Transfer> transfers;
+    for (auto& transfer : kernel.transfers) {
+      if (transfer.peer == rank || !connected_peers.insert(transfer.peer).second) continue;
+      transfers.push_back({transfer.peer, true, reinterpret_cast<char*>(&sent), sizeof sent});
+      transfers.push_back({transfer.peer, false, reinterpret_cast<char*>(&received), sizeof received});
+    }
+    return transfers.empty() || bootstrap.run(transfers);
+  }
+
   ncclResult_t launch(Kernel kernel) {
+    if (!kernel.is_collective && !connect_peers(kernel)) return ncclInternalError;
     // The first collective of each algorithm connects to the peers on the host, before its kernel is queued
     // (runtimeConn in src/enqueue.cc). The algorithm depends on the size.
     bool& connected = is_connected[kernel.bytes >= 64 << 10];
