@@ -11,8 +11,9 @@ import os
 import re
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from typing import Any
 
 from .causes import PACKAGE, entries_of, is_from_signal_handler, is_internal, is_own, is_unrelated_to_value
 
@@ -64,6 +65,13 @@ def record_if_internal(error: BaseException, part: str, loss: str) -> None:
 def record_background_error(error: BaseException) -> None:
     """Report an error that no caller will see, if it is ProcGuard's own."""
     record_if_internal(error, "background", "a background task has failed")
+
+
+def record_unraisable(show: Callable[[Any], object], failure: Any) -> None:
+    """Serve as ``sys.unraisablehook``, which gets the errors of finalizers and exit handlers."""
+    show(failure)
+    if failure.exc_value is not None and not sys.is_finalizing():  # by then, modules may be gone
+        record_if_internal(failure.exc_value, "cleanup", "a cleanup has failed")
 
 
 def record_failed_step(error: BaseException) -> None:

@@ -15,6 +15,7 @@ import os
 import sys
 import traceback
 from contextlib import redirect_stderr, suppress
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING
 
@@ -68,6 +69,7 @@ def install(prefix: str, launchers_python: str | None = None) -> None:
         show(kind, error, trace)
 
     sys.excepthook = excepthook
+    sys.unraisablehook = partial(error_log.record_unraisable, sys.unraisablehook)
 
 
 def _is_a(error: BaseException, name: str) -> bool:
