@@ -15,6 +15,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from datetime import timedelta
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeVar, cast
 
@@ -42,7 +43,8 @@ _ADDRESS = re.compile(
     r"(?::(?P<port>[0-9]{1,5}))?/?",
     re.IGNORECASE | re.ASCII,
 )
-_SECONDS_BY_UNIT = {"s": 1, "m": 60, "min": 60, "h": 3600}
+_SECONDS_BY_UNIT = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
+_DURATION_PART = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?) ?(s|min|m|h|d) ?")
 _FLAGS = {
     "1": True,
     "true": True,
@@ -141,16 +143,19 @@ def parse_seconds_or_auto(text: str) -> timedelta | Literal["auto", "off"]:
 
 
 def parse_steps_or_duration(text: str) -> int | timedelta:
-    """Parse a number of steps, such as ``500``, or a duration with a unit, such as ``90s`` or ``1.5h``."""
-    if match := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,6})?) ?(s|m|min|h)?", text.strip()):
-        number, unit = match.groups()
-        if unit and float(number):
-            return timedelta(seconds=float(number) * _SECONDS_BY_UNIT[unit])
-        if number.isdecimal() and int(number):
-            return int(number)
+    """Parse a number of steps, such as ``500``, or a duration with a unit, such as ``1.5h`` or ``1h30m``."""
+    words = text.strip().lower()
+    if re.fullmatch("[0-9]{1,9}", words) and int(words):
+        return int(words)
+    if re.fullmatch(f"(?:{_DURATION_PART.pattern})+", words):
+        parts = [(float(number), _SECONDS_BY_UNIT[unit]) for number, unit in _DURATION_PART.findall(words)]
+        seconds = sum(number * unit_s for number, unit_s in parts)
+        is_descending = all(larger > smaller for (_, larger), (_, smaller) in pairwise(parts))
+        if is_descending and 0 < seconds < timedelta.max.total_seconds():
+            return timedelta(seconds=seconds)
     raise UsageError(
         f"{_repr(text)} is not a valid interval; expected a number of steps, such as 500, or a duration, "
-        "such as 90s, 10m or 1h"
+        "such as 90s, 10m, 1h30m or 1d"
     )
 
 
@@ -252,6 +257,8 @@ PREPARED_SUFFIX = ".prepared"
 CHECKPOINT_DIR = Variable("PROCGUARD_CHECKPOINT_DIR", str)
 LAUNCH_DIRECTORY = Variable("PROCGUARD_LAUNCH_DIRECTORY", str)
 """The temporary directory of the ``procguard-run`` command that started this process."""
+HAS_STATE = Variable("PROCGUARD_HAS_STATE", parse_flag)
+"""Whether an earlier attempt of this launch has saved or loaded a state, so that its directory is valid."""
 ON_SUCCESS_FILE = Variable("PROCGUARD_ON_SUCCESS_FILE", str)
 """The file of ``client.on_success``."""
 REHEARSAL = Variable("PROCGUARD_REHEARSAL", parse_path)

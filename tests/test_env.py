@@ -23,6 +23,7 @@ from procguard.env import (
     parse_address,
     parse_flag,
     parse_name,
+    parse_steps_or_duration,
 )
 from procguard.errors import ConfigError, UsageError
 
@@ -356,3 +357,16 @@ def test_variables_that_kubernetes_injects_for_services_are_not_mistaken_for_set
 def test_a_tilde_in_a_path_is_expanded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/ann")
     assert TrainerSettings.read({"PROCGUARD_KEYS": "~/keys/a.key"}).keys == Path("/home/ann/keys/a.key")
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("1d", 86400), ("1h30m", 5400), ("1H 30MIN", 5400), ("1.5h", 5400), ("90 S", 90)]
+)
+def test_a_duration_may_combine_units_in_either_case(text, seconds):
+    assert parse_steps_or_duration(text) == timedelta(seconds=seconds)
+
+
+@pytest.mark.parametrize("text", ["1h30", "1m1h", "1h1h", "0h0m", "500ms", "999999999d99h"])
+def test_an_ambiguous_or_impossible_duration_is_rejected(text):
+    with pytest.raises(UsageError, match="not a valid interval"):
+        parse_steps_or_duration(text)

@@ -18,11 +18,13 @@ from __future__ import annotations
 import socket
 import time
 from math import inf
+from pathlib import Path
 
 from procguard.env import Address, parse_address
 from procguard.errors import UsageError
 from procguard.lighthouse.lease import read_lease
 from procguard.report import store
+from procguard.report.full_disk import runs_on_full_disk
 from procguard.report.record import LaunchRecord
 from procguard.report.writer import WRITE_S
 from procguard.snapshots.storage.locations import locate, storage_at
@@ -48,6 +50,7 @@ class JobDirectory:
     Attributes:
         launch: the name of the newest launch, or empty if there is none.
         record: its record, or None if that is missing or unreadable.
+        is_on_full_disk: whether a running job has found no space for its record.
         changed_at: the monotonic time at which ``refresh`` last saw a write to the record or the lease.
     """
 
@@ -93,6 +96,8 @@ class JobDirectory:
     @property
     def is_running(self) -> bool:
         if self.record and self.is_unfinished and abs(time.time() - self.record.updated_at) < FRESH_S:
+            return True
+        if self.is_on_full_disk:
             return True
         return (self.is_unfinished or bool(self.held_lease)) and time.monotonic() - self.changed_at < SILENT_S
 
@@ -144,6 +149,7 @@ class JobDirectory:
         return self.launch, serial, self.lease and self.lease.number
 
     def _read(self) -> None:
+        self.is_on_full_disk = isinstance(self.location, Path) and runs_on_full_disk(self.location)
         try:
             self.launch, self.record = store.newest_launch(self.storage)
             self.lease = read_lease(self.location, self.lease.number if self.lease else 0)

@@ -104,9 +104,14 @@ class _View:
         return "\n".join(lines)
 
     def _status(self) -> LaunchStatus:
-        return status_of(
+        status = status_of(
             self.job.record, self._newest_checkpoint(), is_running=self.is_running, is_stale=self.job.is_stale
         )
+        if self.job.is_on_full_disk and status.state in ("stale", "waiting"):
+            status.warnings.append(
+                "The job is running, but cannot update its record, because the disk is full."
+            )
+        return status
 
     def _newest_checkpoint(self) -> Saved | None:
         """Return the newest readable checkpoint in the directory.

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from procguard.cli.incidents import pluralize
 from procguard.cli.stored_report import format_date
 from procguard.report.console.wording import format_goodput
-from procguard.report.facts import Awaited, Mode, Saved
+from procguard.report.facts import Awaited, Backoff, Mode, Saved
 from procguard.report.record import Incident, LaunchRecord, Outcome
 from procguard.report.totals import build_report
 from procguard.system.text import format_duration, join_names, printable, table
@@ -43,6 +43,7 @@ class LaunchStatus(Struct):
     last_incident: Incident | None = None
     awaited: Awaited | None = None
     warnings: list[str] = []
+    backoff: Backoff | None = None
 
 
 def status_of(
@@ -61,6 +62,9 @@ def status_of(
     step = record.step or (checkpoint.step if checkpoint else 0)
     if record.outcome is None and report.mode == "one_world" and facts.snapshot:
         step = max(step, facts.snapshot.step)  # the launcher polls the two at different moments
+    if record.is_rewound and checkpoint:
+        step = checkpoint.step
+        report.warnings.append(f"The job was rewound to step {step} after this launch.")
     status = LaunchStatus(
         "stale" if is_running and is_stale else _state(record, is_running=is_running),
         is_running,
@@ -85,18 +89,19 @@ def status_of(
         status.spares = facts.spares if facts.nodes else None
         status.snapshot = facts.snapshot
         status.awaited = facts.awaited
+        status.backoff = facts.backoff
         status.is_checkpoint_failing = facts.is_checkpoint_failing
     return status
 
 
 def _state(record: LaunchRecord, *, is_running: bool) -> State:
     if not is_running:
-        return record.outcome or "unknown"
+        return "stopped" if record.is_rewound else record.training_outcome or "unknown"
     if record.outcome is not None:
         # The record is that of the previous launch, or of one whose launchers are still exiting.
         return "waiting"
     interruptions = {incident.key for incident in record.incidents if incident.kind != "stall"}
-    if record.pause is not None and record.pause.keys & interruptions:
+    if record.facts.backoff or (record.pause is not None and record.pause.keys & interruptions):
         return "recovering"
     return "starting" if record.first_commit_at is None else "running"
 
@@ -126,6 +131,9 @@ def _rows(status: LaunchStatus, now: float) -> Iterator[tuple[str, str]]:
     if status.is_running and status.step_at is not None:
         pace = f", {format_duration(status.step_s)} per step" if status.step_s else ""
         yield "Step", f"{status.step}, {_ago(status.step_at, now)}{pace}"
+    if backoff := status.backoff:
+        pause = format_duration(max(0.0, backoff.next_attempt_at - now))
+        yield "Next attempt", f"in {pause}, retrying until {format_date(backoff.deadline)}"
     if awaited := status.awaited:
         replica = f" of replica {awaited.replica}" if awaited.replica else ""
         text = f"rank {awaited.rank}{replica} on {awaited.host}, since {_ago(awaited.since, now)}"

@@ -56,7 +56,10 @@ def _lines(report: Report) -> Iterator[str]:
     ratio = "" if report.goodput is None else f", {format_goodput(report.goodput)} goodput"
     lost_s = sum(losses(report).values())
     loss = format_cost(report.steps_lost, lost_s, " and ")
-    yield f"{failures}{ratio}. Lost {loss} in {format_duration(report.observed_s)}."
+    if report.failures and not report.observed_s and not report.step:
+        yield f"{failures}. No step was reported."
+    else:
+        yield f"{failures}{ratio}. Lost {loss} in {format_duration(report.observed_s)}."
     yield from report.warnings
     yield from _section("Job", (), [(name, text) for name, text in _job_rows(report) if text])
     lost = [(label, format_duration(seconds)) for label, seconds in losses(report).items()]

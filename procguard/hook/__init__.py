@@ -9,6 +9,7 @@ not have ProcGuard installed. These modules therefore use only the standard libr
 - ``default_store`` and ``store_program`` host the default ``TCPStore`` outside rank 0.
 - ``joining`` applies ``--auto-prepare``, and notices a script that trains without ProcGuard.
 - ``sources`` records the user's code, so that a restart can name what was edited.
+- ``debugger`` reports a prompt, which is not a hang.
 - ``teardown`` shortens the exit after an exception.
 - ``build_lock`` recovers the build of a C++ extension that a restart has interrupted.
 - ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
@@ -24,6 +25,7 @@ import json
 import os
 import sys
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 VARIABLE = "PROCGUARD_HOOK"
@@ -36,8 +38,10 @@ __path__.extend(
 
 if TYPE_CHECKING:
     from procguard.containment import parts
+    from procguard.system.after_import import after_import
 else:
     from . import parts
+    from .after_import import after_import
 
 
 def install() -> None:
@@ -78,6 +82,10 @@ def install() -> None:
             parts.WARNINGS.call(joining.warn_at_first_independent_step)
         elif settings.get("reports_updates") and is_local_rank_0:
             parts.WARNINGS.call(joining.report_first_step, settings["prefix"])
+    if os.isatty(0):
+        from . import debugger
+
+        after_import("pdb", partial(parts.HANG_DETECTION.call, debugger.watch_prompts, settings["prefix"]))
     with parts.DIAGNOSIS:
         _start_monitoring(settings)
     if settings["store"] and os.environ.get("WORLD_SIZE", "1") != "1":

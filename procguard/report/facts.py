@@ -14,6 +14,7 @@ from procguard.wire.messages import Text, UInt63
 Time = Annotated[float, Meta(ge=0, le=1e11)]
 CHECKPOINTS_MAX = 200
 NODES_MAX = 5_000
+SOURCES_MAX = 2_000
 _BOUNDED = Meta(max_length=4 * NODES_MAX)
 Mode = Literal["", "one_world", "replicas"]
 
@@ -36,6 +37,23 @@ class Awaited(Struct, frozen=True):
     replica: Text = ""
     detail: Text = ""
     """What the rank is doing, if known."""
+
+
+class Code(Struct, frozen=True):
+    """Digests of what a launch runs."""
+
+    command: Text
+    launch_id: Text = ""
+    sources: Annotated[dict[Text, UInt63], _BOUNDED] = {}
+    """The checksum of each of the user's source files, by the digest of its path."""
+
+
+class Backoff(Struct, frozen=True):
+    """A pause between two attempts."""
+
+    next_attempt_at: Time
+    deadline: Time
+    """When the retry period ends."""
 
 
 class Facts(Struct, frozen=True, omit_defaults=True):
@@ -61,6 +79,10 @@ class Facts(Struct, frozen=True, omit_defaults=True):
     awaited: Awaited | None = None
     stop_token: Text = ""
     """Addresses a stop request to the launcher of a job on one node. Cleared once it has stopped."""
+    code: Code | None = None
+    backoff: Backoff | None = None
+    is_training_unfinished: bool = False
+    """Whether the newest checkpoint was not a final one when the launch ended."""
 
     def steps_at_risk(self, step: int) -> int:
         """Return how many steps up to ``step`` are not on disk, so that losing all nodes would cost them."""

@@ -58,6 +58,8 @@ def _store(directory: str, record: LaunchRecord) -> None:
             # A record that was written since this launch began is another node's account of it.
             if is_in_use or previous.updated_at >= record.began_at:
                 return
+            if record.facts.code and previous.has_finished_with(record.facts.code):  # this is a late spare
+                return
             record.previous_step = previous.interrupted_step
         store.write_launch(storage, store.next_name(names, SHARED_SUFFIX), record)
         report = build_report(directory, [*(store.read_launch(storage, name) for name in names), record])

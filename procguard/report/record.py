@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from procguard.report.facts import Facts
+from procguard.report.facts import Code, Facts
 from procguard.wire.feed_messages import EventCause
 from procguard.wire.messages import Text, UInt63
 
@@ -267,9 +267,24 @@ class LaunchRecord(Struct):
     @property
     def interrupted_step(self) -> int | None:
         """The next launch's ``previous_step``."""
-        if self.start_error:
+        has_left_job_unchanged = not self.step and self.training_outcome in ("stopped", "failed")
+        if self.start_error or (has_left_job_unchanged and self.previous_step):
             return self.previous_step
         return 0 if self.outcome == "finished" and not self.is_rewound else self.step
+
+    @property
+    def training_outcome(self) -> Outcome | None:
+        """Like ``outcome``, except that a launch that only evaluates leaves its training stopped."""
+        is_evaluation = (
+            self.first_commit_at is None and self.previous_step and self.facts.is_training_unfinished
+        )
+        return "stopped" if self.outcome == "finished" and is_evaluation else self.outcome
+
+    def has_finished_with(self, code: Code) -> bool:
+        """Return whether a node with this command and launch ID has nothing left to train."""
+        own = self.facts.code
+        is_same = own is not None and (own.command, own.launch_id) == (code.command, code.launch_id)
+        return is_same and self.outcome == "finished" and not self.is_rewound
 
     @property
     def all_incidents(self) -> list[Incident]:

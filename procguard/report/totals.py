@@ -165,6 +165,16 @@ class _Totals:
             self._add_repeats(repeated_steps, min(repeated_steps * before.step_s, before.productive_s))
         _charge_relaunch(before, after, ending_keys, self.lost_s - earlier_s, repeated_steps)
 
+    def add_failed_launch(self, record: LaunchRecord) -> None:
+        """Count all of a relaunch that has failed without a step as lost, and charge its incidents."""
+        lost_s = max(0.0, record.updated_at - record.began_at)
+        self.lost["restart"] += lost_s
+        self.observed_s += lost_s
+        share_s = lost_s / max(1, len(record.incidents))
+        record.incidents = [
+            replace(incident, lost_s=lost_s, share_s=share_s) for incident in record.incidents
+        ]
+
     def _add_repeats(self, steps: int, seconds: float) -> None:
         self.steps_lost += steps
         self.lost["repeated"] += seconds
@@ -183,6 +193,8 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
     last_keys = {record.began_at: record.pause.keys for record in stored if record and record.pause}
     for before, after in pairwise(trained):
         totals.add_relaunch(before, after, last_keys.get(before.began_at, set()))
+    for record in _uncounted_failed_launches(records):
+        totals.add_failed_launch(record)
     if trained:
         totals.steps_lost += _charge_unsaved_steps(trained[-1])
     incidents = [
@@ -228,6 +240,23 @@ def build_report(directory: str, stored: Sequence[LaunchRecord | None]) -> Repor
     )
 
 
+def _uncounted_failed_launches(records: Sequence[LaunchRecord]) -> Iterator[LaunchRecord]:
+    """Yield the relaunches with failures and no step, unless they are part of a gap that counts as lost."""
+    before: LaunchRecord | None = None
+    failed: list[LaunchRecord] = []
+    for record in records:
+        if record.first_commit_at is not None:
+            if before is not None:
+                gap_s = record.first_commit_at - (before.accounted_at or 0.0)
+                if before.outcome == "finished" or gap_s >= RESUMED_WITHIN_S:
+                    yield from failed
+            before = record
+            failed = []
+        elif before is not None and record.failures and record.outcome != "finished":
+            failed.append(record)
+    yield from failed
+
+
 def _warnings(records: Sequence[LaunchRecord]) -> Iterator[str]:
     for number, record in enumerate(records, 1):
         prefix = f"Launch {number}: " if len(records) > 1 else ""
@@ -252,7 +281,7 @@ def _launches(records: Sequence[LaunchRecord]) -> Iterator[Launch]:
         else:
             first = record.first_step
             step = record.step
-        yield Launch(record.began_at, record.updated_at, record.outcome, first, step, record.history)
+        yield Launch(record.began_at, record.updated_at, record.training_outcome, first, step, record.history)
 
 
 def _charge_unsaved_steps(last: LaunchRecord) -> int:

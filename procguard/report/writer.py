@@ -22,7 +22,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from enum import Enum, auto
 from pathlib import Path
 
@@ -31,11 +31,13 @@ from msgspec.structs import replace
 from procguard.containment.parts import REPORT
 from procguard.errors import UsageError
 from procguard.report import store
+from procguard.report.full_disk import hold_lock
 from procguard.report.launch_state import LaunchState
 from procguard.report.node_events import EventReader, write_event
 from procguard.report.record import LaunchRecord, NodeEvent
 from procguard.report.stored_record import StoredRecord
 from procguard.report.writer_takeover import WriterTakeover
+from procguard.snapshots.storage.failures import NO_SPACE
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.locations import locate, storage_at
 from procguard.system.text import printable
@@ -95,6 +97,7 @@ class RecordWriter:
         self._sharing: threading.Thread | None = None
         self._awaits_writer = False
         self._has_warned = False
+        self._full_disk_lock = ExitStack()
         self._thread = start_thread("procguard-report", self._run)
 
     # --- while the launch runs
@@ -104,6 +107,7 @@ class RecordWriter:
         try:
             REPORT.keep_running(self._keep_syncing, self._stop)
         finally:
+            self._full_disk_lock.close()
             self._finished.set()
         with suppress(OSError, ValueError, UsageError):
             self._store_end_for_lost_writer()
@@ -139,6 +143,9 @@ class RecordWriter:
                 except (OSError, ValueError, UsageError) as error:
                     self._warn(getattr(error, "strerror", "") or str(error))
                     self.is_writing = is_chosen
+                    if getattr(error, "errno", None) in NO_SPACE:
+                        with self._full_disk_lock.pop_all():
+                            hold_lock(Path(directory), self._full_disk_lock)
 
     def _sync(self, directory: str, *, is_chosen: bool, is_last: bool) -> bool:
         """Read what other nodes have stored, and write if this node is the writer. Return whether it is."""

@@ -252,7 +252,6 @@ def test_a_spare_replaces_a_deleted_pod_of_one_world_and_all_pods_succeed(tmp_pa
 
 
 @pytest.mark.release
-@pytest.mark.xfail(strict=True, reason="a node of one world that starts after the job's end waits for peers")
 def test_a_pod_of_one_world_that_starts_after_the_end_succeeds_without_training(
     tmp_path, start_one_world_pod
 ):

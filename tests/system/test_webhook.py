@@ -46,7 +46,8 @@ def test_slack_mentions_links_and_formatting_in_event_text_are_disabled(server):
     server.hook.send({"text": text})
     until(lambda: server.events, "the event arrives")
     escaped = "bad sample: &lt;!channel&gt; &lt;https://example.com|log&gt; &amp; *more*"
-    discord = {"content": text, "allowed_mentions": {"parse": []}}
+    content = r"bad sample: \<!channel\> \<https://example.com\|log\> & \*more\*"
+    discord = {"content": content, "allowed_mentions": {"parse": []}}
     assert server.events == [{"text": escaped, "mrkdwn": False, "plain_text": text, **discord}]
 
 

@@ -24,6 +24,7 @@ OPTION = "--accelerate-config"
 TIMEOUT_S = 600.0
 """Importing PyTorch from a busy network file system can take minutes."""
 DEFAULT_PORT = 29500
+FILE_MIB_MAX = 1
 
 
 class Translation(msgspec.Struct):
@@ -103,6 +104,8 @@ def _translate(path: str, environment: Mapping[str, str]) -> Translation:
     """Run Accelerate in a subprocess, because it imports PyTorch and may initialize CUDA."""
     if not os.path.isfile(path):
         raise UsageError("no such file. Check the path, or create the file with `accelerate config`")
+    if (size := os.path.getsize(path)) > FILE_MIB_MAX << 20:
+        raise UsageError(f"it has {size} bytes, and the limit is {FILE_MIB_MAX} MiB. Check the path")
     python = environment.get("PYTHON_EXEC", sys.executable)
     try:
         with TemporaryDirectory() as directory:

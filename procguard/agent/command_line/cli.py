@@ -16,11 +16,12 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from procguard.agent.command_line import accelerate_config, slurm
+from procguard.agent.command_line import accelerate_config, late_node, slurm
 from procguard.agent.command_line.job_plan import build_plan
 from procguard.agent.command_line.monitoring import monitoring_of
 from procguard.agent.command_line.options import CommandLine, parse
 from procguard.agent.command_line.slurm_allocation import Allocation
+from procguard.agent.group.launch_code import code_of
 from procguard.agent.launch import report_failure, run_group
 from procguard.agent.link import GroupLink
 from procguard.agent.plan import JobPlan
@@ -30,6 +31,7 @@ from procguard.containment import error_log
 from procguard.containment.causes import is_internal
 from procguard.containment.essential import LOSS, essential_threads
 from procguard.containment.observers import check_disabled_names
+from procguard.env import TrainerSettings
 from procguard.errors import (
     ChildFailedError,
     LighthouseUnreachable,
@@ -150,7 +152,9 @@ def _recording_failed_start(plan: JobPlan, console: LaunchConsole) -> Iterator[N
         yield
     except (RendezvousTimeout, LighthouseUnreachable) as error:
         if plan.checkpoint_dir and not console.is_open:
-            facts = Facts(script_name(plan), mode="replicas" if plan.replicas else "one_world")
+            facts = Facts(
+                script_name(plan), mode="replicas" if plan.replicas else "one_world", code=code_of(plan, {})
+            )
             record_failed_start(plan.checkpoint_dir, began_at, str(error), facts)
         raise
 
@@ -160,7 +164,17 @@ def _launch(plan: JobPlan, console: LaunchConsole) -> int:
         from procguard.agent.node.launcher import run_replicas
 
         return run_replicas(plan, console)
-    run_group(plan, GroupLink(console=console))
+    console.is_late = late_node.has_launch_finished(plan)
+    is_named = bool(TrainerSettings.read().launch_id)
+    try:
+        run_group(
+            late_node.with_short_wait(plan) if console.is_late and is_named else plan,
+            GroupLink(console=console),
+        )
+    except RendezvousTimeout:
+        if console.is_open or not (console.is_late and is_named):
+            raise
+        print("procguard-run: The job had finished before this node started.", file=sys.stderr)
     return DONE
 
 

@@ -100,7 +100,7 @@ OPTIONS = (
         "checkpoint-every",
         WORKERS,
         "How often to write a checkpoint, unless the script sets checkpoint_every: a number of steps, or a "
-        "duration such as 90s, 10m or 1h.  [default: 10m]",
+        "duration such as 90s, 1h30m or 1d.  [default: 10m]",
         values.interval,
         None,
         "INTERVAL",

@@ -10,7 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
+from procguard.agent.group.launch_code import last_trained_code
+from procguard.containment.parts import REPORT
 from procguard.errors import ProcGuardError
+from procguard.report.facts import Code
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.finished import has_finished
 from procguard.snapshots.storage.locations import locate
@@ -26,11 +29,13 @@ class CheckpointSearch:
     Attributes:
         is_pending: whether the search is running. Read it first, because it changes last.
         may_resume: whether the search has found an unfinished job's checkpoint, or has timed out.
+        trained_code: what the last launch that trained has run, if that is known.
     """
 
     def __init__(self) -> None:
         self.is_pending = False
         self.may_resume = False
+        self.trained_code: Code | None = None
         self._has_checkpoint = False
 
     def start(self, directory: str, on_end: Callable[[], None]) -> None:
@@ -52,3 +57,4 @@ class CheckpointSearch:
             directory = CheckpointDirectory(locate(name))
             steps = directory.steps()
             self._has_checkpoint = bool(steps) and not has_finished(directory, steps[0])
+            self.trained_code = REPORT.call(last_trained_code, directory.storage)

@@ -22,23 +22,23 @@ class EditedSources:
         self._offset = 0
         self._versions: dict[str, tuple[str, int]] = {}
         """The attempt and the checksum of each file's latest entry, by path."""
-        self._edited: set[str] = set()
+        self.edited: set[str] = set()
 
     def take_warning(self) -> str:
         """Return a sentence that names all edited files, or an empty string if there is no new edit."""
         has_new_edit = False
-        for path, attempt, checksum in self._new_entries():
+        for path, attempt, checksum in self.new_entries():
             earlier_attempt, earlier_checksum = self._versions.get(path, (attempt, checksum))
             self._versions[path] = attempt, checksum
             if attempt != earlier_attempt and checksum != earlier_checksum:
-                self._edited.add(path)
+                self.edited.add(path)
                 has_new_edit = True
         if not has_new_edit:
             return ""
-        names = printable(join_names(sorted(self._edited)))
+        names = printable(join_names(sorted(self.edited)))
         return f"A restart has switched to code that was edited since the launch: {names}."
 
-    def _new_entries(self) -> list[tuple[str, str, int]]:
+    def new_entries(self) -> list[tuple[str, str, int]]:
         """Read the complete lines that the log has gained. Each has a path, an attempt and a checksum."""
         entries: list[tuple[str, str, int]] = []
         if self._directory is None:

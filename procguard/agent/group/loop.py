@@ -23,6 +23,7 @@ import os
 import signal
 import time
 from dataclasses import replace
+from functools import partial
 from math import inf
 from queue import Empty, Queue
 from signal import SIGINT
@@ -35,11 +36,13 @@ from procguard.agent.discovery.directory_report import recording
 from procguard.agent.discovery.torch_rendezvous import TorchRendezvous
 from procguard.agent.group import messages
 from procguard.agent.group.checkpoint_search import CheckpointSearch
+from procguard.agent.group.launch_code import CodeWatch, Edit
 from procguard.agent.group.lighthouse_state import LighthouseState
 from procguard.agent.group.machine import GroupMachine, Phase
 from procguard.agent.group.messages import Outcome, OutcomeKind
 from procguard.agent.group.monitor import WorkerMonitor
 from procguard.agent.group.observers import group_observers
+from procguard.agent.group.preemption import Preemption
 from procguard.agent.group.recovery import Recovery
 from procguard.agent.group.rendezvous_calls import RendezvousCalls
 from procguard.agent.group.runner import WorkerRunner
@@ -130,6 +133,10 @@ class GroupLoop:
         self._checkpoint_search = CheckpointSearch()
         self._save_at = inf
         self._lighthouse_state = LighthouseState(self._state, self._console)
+        self._preemption: Preemption | None = None
+        if isinstance(self._rendezvous, LighthouseRendezvous) and not (plan.replicas or link.replica):
+            self._preemption = Preemption(self._rendezvous, plan.shutdown_timeout)
+        self._has_forwarded_signal = False
         self._has_started = False
         self._wait_log = WaitLog()
 
@@ -193,6 +200,7 @@ class GroupLoop:
                     self._fail_if_versions_conflict()
                     self._exchange_state()
                     self._handle(event)
+                    self._handle(self._machine.observed.missing_node)
                 self._finish(self._outcome)
             # A scheduler's next signal must not interrupt the write of the last snapshot.
             outermost.enter_context(stop_signals(lambda number: None, self._stop_signals - {SIGINT}))
@@ -243,14 +251,14 @@ class GroupLoop:
         self._runner.snapshots.on_restart_request = lambda why: post(messages.RestartRequested(why))
         self._observers = group_observers(plan, state, self._monitor, self._runner.snapshots, self._console)
         stack.callback(self._observers.close)
+        self._code = parts.REPORT.call(CodeWatch, plan, self._monitor.hook.directory, self._console)
         is_one_world = not (plan.replicas or self._link.replica)
         if is_one_world:
             self._recovery = Recovery(plan, self._hang_detector, self._runner.snapshots, self._console)
             stack.callback(self._recovery.close)
             # Without ``--max-restarts``, a failed first round restarts only if there is saved state. Workers
             # can fail before they find an earlier launch's checkpoint, so search for it here.
-            has_default_max_restarts = plan.resets_restarts
-            if plan.checkpoint_dir and has_default_max_restarts:
+            if plan.checkpoint_dir:
                 self._checkpoint_search.start(plan.checkpoint_dir, lambda: post(messages.SearchEnded()))
         if uses_standby(plan):
             parts.STANDBY.call(self._runner.use_standby, self._standby, self._preload or (), stack)
@@ -306,7 +314,13 @@ class GroupLoop:
         The reporter first gets the cause (``diagnosed``), then prints its pending lines after the workers'
         last output (``end``), and finally records the result (``concluded``).
         """
-        is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not self._is_stop_requested
+        has_job_stopped = self._is_stop_requested
+        if self._preemption:
+            self._preemption.close()
+            if self._preemption.may_job_continue and not self._link.job_stopping.is_set():
+                has_job_stopped = False
+                self._console.has_handed_over = True
+        is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not has_job_stopped
         # With replicas, ``node.machine`` may restart an agent whose result is not final.
         has_final_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
         self._link.report(
@@ -413,13 +427,14 @@ class GroupLoop:
 
         Runs on another thread. With ``is_stop``, the launcher overrides ``--forward-signals``.
         """
-        if self._plan.forwards_preemption and self._machine.phase in (Phase.JOINING, Phase.PAUSED):
+        if self._plan.forwards_preemption and self._machine.is_between_attempts:
             # The scheduler's signal normally makes the workers save and exit, which ends this agent. With no
             # workers, stop directly, or the allocation would never be requeued.
             self._inbox.put(
                 messages.Signaled(signal.SIGTERM if number in self._forwarded_signals else number)
             )
         elif number in self._forwarded_signals and not is_stop:
+            self._has_forwarded_signal = True
             self._runner.workers.signal(number)
         else:
             self._inbox.put(messages.Signaled(number))
@@ -461,6 +476,7 @@ class GroupLoop:
 
     def _workers_stopped(self, event: messages.WorkersStopped) -> None:
         self._monitor.record_exits()
+        self._monitor.prompts.restore_terminal()
         if self._machine.state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
             investigator = self._monitor.investigator
             self._monitor.reporter.failed(investigator.secondary_ranks, investigator.internal_ranks)
@@ -507,19 +523,32 @@ class GroupLoop:
         if self._recovery:
             self._recovery.observe()
         is_searching = self._checkpoint_search.is_pending
+        if self._code:
+            edit = self._code.edit_since(self._checkpoint_search.trained_code, has_stepped=has_stepped)
+            self._state.is_edited = edit is Edit.CERTAIN
+            if self._recovery:
+                self._recovery.counts_earlier_launches = edit is Edit.NONE
+        missing_node = None
+        if self._preemption and self._machine.awaits_step:
+            missing_node = self._preemption.missing_node(has_step_ended=snapshots.stop_requested)
+        has_peers = self._preemption is not None and len(self._state.round.nodes) > 1
         return messages.Observed(
             has_stepped=has_stepped,
             stalled_restarts_on_failure=steps.stalled_count_after_failure,
             highest_step=steps.high_water_mark,
             # False forbids a restart, so this is also True if the restart needs no saved state.
             has_snapshot=not self._machine.needs_snapshot
-            or self._checkpoint_search.may_resume
+            or (self._checkpoint_search.may_resume and not self._state.is_edited)
             or snapshots.has_saved(has_stepped=has_stepped),
             is_stop_requested=is_stop_requested,
             drain=drain,
             has_job_ended=self._link.has_job_ended,
             reached_limit=self._recovery.reached_limit if self._recovery else "",
             is_searching=is_searching,
+            can_hand_over=has_peers and snapshots.has_begun_resume and not self._link.job_stopping.is_set(),
+            is_stop_partial=bool(snapshots.signaled_workers) and not self._has_forwarded_signal,
+            missing_node=missing_node,
+            has_quit_debugger=self._monitor.prompts.has_quit(),
         )
 
     def _observe_warm_restart(self, *, may_restart: bool) -> None:
@@ -578,7 +607,7 @@ class GroupLoop:
             case messages.Join():
                 parts.CONSOLE.call(self._wait_log.reset)
                 self._save_at = time.monotonic() + SAVE_DELAY_S
-                self._runner.snapshots.stop_requested = False  # it was a drain
+                self._runner.snapshots.forget_stop()
                 self._monitor.hook.end_round()
                 self._calls.join(self._recovery.final_report() if self._recovery else None)
             case messages.Pause():
@@ -591,9 +620,8 @@ class GroupLoop:
                 self._calls.restart_for(COLD_RETRY)
             case messages.ShowCancellation():
                 self._monitor.reporter.canceled(effect.event)
-            case messages.Leave():
-                self._runner.snapshots.before_leaving()
-                self._calls.leave(has_failed=effect.has_failed)
+            case messages.Leave() | messages.HandOver() | messages.ResolveStop():
+                self._coordinate_stop(effect)
             case messages.AwaitOthers():
                 self._monitor.record_exits()
                 self._calls.await_others(self._plan.exit_barrier_timeout)
@@ -603,6 +631,19 @@ class GroupLoop:
                 self._outcome = effect.outcome
             case _:
                 self._control_workers(effect)
+
+    def _coordinate_stop(self, effect: messages.Leave | messages.HandOver | messages.ResolveStop) -> None:
+        if isinstance(effect, messages.Leave):
+            self._runner.snapshots.before_leaving()
+            self._calls.leave(has_failed=effect.has_failed)
+            return
+        assert self._preemption is not None
+        if isinstance(effect, messages.HandOver):
+            self._calls.run(partial(self._preemption.hand_over, self._state.round))
+        elif any(self._runner.snapshots.signaled_workers):
+            self._calls.run(self._preemption.resolve_own_stop)
+        else:
+            self._calls.run(self._preemption.await_signaled_node)
 
     def _control_workers(
         self,
@@ -629,6 +670,7 @@ class GroupLoop:
         if self._has_started:
             parts.begin_attempt()
         self._has_started = True
+        self._has_forwarded_signal = False
         if self._recovery:
             self._recovery.workers_starting()
         # The order matters. ``before_round`` needs the old round in ``_state``, which the runner then

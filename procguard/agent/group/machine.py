@@ -28,7 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from enum import Enum, auto
-from signal import SIGTERM
+from signal import SIGINT, SIGTERM
 
 from procguard.agent.group.messages import (
     Adopted,
@@ -38,6 +38,7 @@ from procguard.agent.group.messages import (
     End,
     Event,
     FailureReported,
+    HandOver,
     Join,
     Joined,
     KillWorkers,
@@ -53,6 +54,7 @@ from procguard.agent.group.messages import (
     PauseEnded,
     Ready,
     ReportFailure,
+    ResolveStop,
     RestartRequested,
     RetryCold,
     RoundCanceled,
@@ -60,6 +62,7 @@ from procguard.agent.group.messages import (
     ShowCancellation,
     Signaled,
     StartWorkers,
+    StopResolved,
     StopWorkers,
     WorkerExited,
     WorkerHangs,
@@ -98,6 +101,8 @@ class _Restart(Enum):
     DENIED = auto()
     UNDECIDED = auto()
     """Waiting for the search, or for the answer to ``ReportFailure`` or ``RetryCold``."""
+    AFTER_SIGNAL = auto()
+    """Some workers have got a signal. Once all have exited, ``ResolveStop`` decides."""
 
 
 def _retryable_failure(event: Event) -> str:
@@ -124,6 +129,8 @@ class GroupMachine:
         self.observed = Observed()
         self.refusal = ""
         """Why the last round was not started, if it formed."""
+        self.awaits_step = False
+        """Whether the stopping workers may complete their step, for which they need all nodes."""
         self._plan = plan
         self._round = Round(0, 0, 0, (), "", 0)
         in_a_row = plan.max_restarts if plan.resets_restarts else UNLIMITED_RESTARTS
@@ -145,10 +152,15 @@ class GroupMachine:
         # During a drain or a requested stop, exits are expected and must not count as failures.
         ends_round = self.phase is Phase.RUNNING and isinstance(event, (WorkerExited, RoundCanceled))
         if ends_round and (drain := self.observed.drain):
-            self.phase = Phase.STOPPING
-            return ShowCancellation(drain), StopWorkers(drain.why, awaits_step=True)
+            return ShowCancellation(drain), self._stop_after_step(drain.why)
+        if ends_round and self.observed.is_stop_partial and self.observed.can_hand_over:
+            self._restart = _Restart.AFTER_SIGNAL
+            return (self._stop_after_step("some workers received a stop signal"),)
         if ends_round and self.observed.is_stop_requested:
             return tuple(self._shut_down(int(SIGTERM)))
+        if ends_round and self.observed.has_quit_debugger and _retryable_failure(event):
+            self.state = WorkerState.FAILED
+            return tuple(self._failed("the debugger was quit", CancelKind.WORKER_FAILED, may_restart=False))
         if self.phase is Phase.RUNNING and self.observed.is_on_trial and (why := _retryable_failure(event)):
             return tuple(self._retry_cold(self.observed.warm_difference or why))
         return tuple(self._step(event))
@@ -182,7 +194,8 @@ class GroupMachine:
                 yield from self._on_effect_result(event)
 
     def _on_effect_result(
-        self, answer: NotJoined | PauseEnded | FailureReported | WorkersStopped | OthersFinished
+        self,
+        answer: NotJoined | PauseEnded | FailureReported | WorkersStopped | OthersFinished | StopResolved,
     ) -> Iterator[Effect]:
         match answer:
             case NotJoined():
@@ -196,6 +209,8 @@ class GroupMachine:
                 yield from self._restart_or_end()
             case WorkersStopped():
                 yield from self._workers_stopped(answer)
+            case StopResolved():
+                yield from self._stop_resolved(answer)
             case OthersFinished():
                 if self.phase is Phase.FINISHED:
                     yield self._end(Outcome(answer.ending, answer.why))
@@ -328,6 +343,9 @@ class GroupMachine:
             yield Log(f"Stopping all workers: {event.why}")
             self.phase = Phase.STOPPING
             yield StopWorkers(event.why, kind=event.kind)
+        elif self.awaits_step and event == self.observed.missing_node:
+            self.awaits_step = False
+            yield StopWorkers(event.why)
 
     # --- failures ---
 
@@ -393,6 +411,7 @@ class GroupMachine:
 
     def _workers_stopped(self, event: WorkersStopped) -> Iterator[Effect]:
         self._is_stopped = True
+        self.awaits_step = False
         if event.unkillable:
             ranks = ", ".join(map(str, event.unkillable))
             why = f"local rank {ranks} is still running after SIGKILL (blocked in a system call)"
@@ -414,25 +433,51 @@ class GroupMachine:
             yield Join()
         elif self._restart is _Restart.DENIED:
             yield self._end(Outcome(OutcomeKind.FAILED, self._failure))
+        elif self._restart is _Restart.AFTER_SIGNAL:
+            self._restart = _Restart.UNDECIDED
+            yield ResolveStop()
 
-    # --- shutdown ---
+    # --- drains and shutdown ---
+
+    @property
+    def is_between_attempts(self) -> bool:
+        """Whether a signal that is only passed on to the workers would be lost."""
+        may_restart = self.phase is Phase.STOPPING and self._outcome is None
+        return may_restart or self.phase in (Phase.JOINING, Phase.PAUSED)
+
+    def _stop_after_step(self, why: str) -> Effect:
+        self.phase = Phase.STOPPING
+        self.awaits_step = True
+        return StopWorkers(why, awaits_step=True)
+
+    def _stop_resolved(self, answer: StopResolved) -> Iterator[Effect]:
+        if answer.cancellation is None:
+            yield from self._shut_down(int(SIGTERM))
+            return
+        yield ShowCancellation(answer.cancellation)
+        self._restart = _Restart.ALLOWED
+        yield from self._restart_or_end()
 
     def _signaled(self, number: int) -> Iterator[Effect]:
         is_second = self._was_signaled
         self._was_signaled = True
         if self._outcome is None or self._outcome.ending is not OutcomeKind.SIGNALED:
-            yield from self._shut_down(number)
+            is_training = self.phase is Phase.RUNNING or self.awaits_step
+            # Ctrl-C interrupts the step.
+            hands_over = is_training and self.observed.can_hand_over and number != SIGINT
+            yield from self._shut_down(number, hands_over=hands_over)
         # A second signal skips the grace period. With replicas, ``node.loop`` detects it instead.
         elif is_second and not self._plan.replicas:
             yield KillWorkers()
 
-    def _shut_down(self, number: int) -> Iterator[Effect]:
+    def _shut_down(self, number: int, *, hands_over: bool = False) -> Iterator[Effect]:
         self._outcome = Outcome(OutcomeKind.SIGNALED, signal=number)
         if self._is_stopped or self.phase is Phase.FINISHED:
             yield self._end(self._outcome)
         else:
             self.phase = Phase.STOPPING
-            yield Leave()
+            self.awaits_step = False
+            yield HandOver() if hands_over else Leave()
             yield StopWorkers("the agent received a stop signal", signal=number, is_final=True)
 
     def _end(self, outcome: Outcome) -> Effect:

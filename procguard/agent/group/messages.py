@@ -53,7 +53,7 @@ class Observed(NamedTuple):
     has_job_ended: bool = False
     """Whether the launcher has learned that the whole job has ended, which rules out a restart."""
     drain: RoundCanceled | None = None
-    """Set if an operator drains a node. Workers that exit on request are then restarted."""
+    """Set if a node is drained or preempted. Workers that exit on request are then restarted."""
     is_on_trial: bool = False
     """Whether the workers are *warm* (forked from the standby), and have yet to complete a step.
 
@@ -65,6 +65,13 @@ class Observed(NamedTuple):
     """Without replicas, the option that would end the job if the workers failed now."""
     is_searching: bool = False
     """Whether an earlier launch's checkpoint may yet be found, which would count as ``has_snapshot``."""
+    can_hand_over: bool = False
+    """Whether the workers save at a signal, and the other nodes can continue from that step."""
+    is_stop_partial: bool = False
+    """Whether the workers stop for a signal that only some ranks have got, and not from this launcher."""
+    missing_node: RoundCanceled | None = None
+    """Set if a node has dropped out while the stopping workers still need it."""
+    has_quit_debugger: bool = False
 
 
 # --- events ---
@@ -187,6 +194,13 @@ class Signaled:
     number: int
 
 
+@dataclass(frozen=True, slots=True)
+class StopResolved:
+    """The result of ``ResolveStop``. Without a ``cancellation``, the whole job stops."""
+
+    cancellation: RoundCanceled | None = None
+
+
 Event = (
     Ready
     | Joined
@@ -203,6 +217,7 @@ Event = (
     | RoundCanceled
     | OthersFinished
     | Signaled
+    | StopResolved
 )
 
 
@@ -289,6 +304,16 @@ class Leave:
 
 
 @dataclass(frozen=True, slots=True)
+class HandOver:
+    """Have the other nodes complete and save their step, and then continue without this one."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResolveStop:
+    """Learn if a signal to some workers stops the job, and answer ``StopResolved`` or ``Signaled``."""
+
+
+@dataclass(frozen=True, slots=True)
 class AwaitOthers:
     """Report local success, wait for the other nodes, and respond with ``OthersFinished``."""
 
@@ -316,6 +341,8 @@ Effect = (
     | RetryCold
     | ShowCancellation
     | Leave
+    | HandOver
+    | ResolveStop
     | AwaitOthers
     | Log
     | End

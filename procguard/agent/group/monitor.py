@@ -34,6 +34,7 @@ from procguard.agent.plan import JobPlan
 from procguard.agent.workers.event_lines import EventLines
 from procguard.agent.workers.hook import WorkerHook
 from procguard.agent.workers.processes import Workers
+from procguard.agent.workers.prompts import Prompts
 from procguard.agent.workers.results import RoundState
 from procguard.agent.workers.warm_policy import uses_standby
 from procguard.process.health.process_tree import owner_of
@@ -82,6 +83,7 @@ class WorkerMonitor:
             auto_prepare=plan.auto_prepare,
             reports_updates=bool(plan.checkpoint_dir and not plan.replicas),
         )
+        self.prompts = Prompts(self.hook.directory)
         link.console.has_peers = plan.max_nodes > 1
         self.reporter = EventReporter(link.console, state, hangs, self.hook)
         self.investigator = Investigator(
@@ -110,6 +112,9 @@ class WorkerMonitor:
 
     def check(self, *, is_round_active: bool) -> None:
         """Poll all detectors. Call this periodically."""
+        if self.prompts.is_open():
+            with self._hangs as detector:
+                detector.reset_idle_time()
         self.liveness.check(self._state.pids)
         self.hook.repair()
         self.reporter.poll()

@@ -148,7 +148,8 @@ class ProtectionWatch:
         first = root_cause(failures)
         is_script_error = first.exitcode > 0 and first.exitcode != USAGE and not first.ended_by_agent
         has_state = self._snapshots.has_saved(has_stepped=True) or (recorder and recorder.previous_step)
-        if is_script_error and has_state:
+        is_edited = self._state.is_edited or self._sources.edited
+        if is_script_error and has_state and not is_edited:
             self._has_explained = True
             log_lines([event_line(None, FAILED_BEFORE_RESUME)])
 

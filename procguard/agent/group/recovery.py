@@ -15,12 +15,13 @@ from math import inf
 from procguard.agent.hangs.liveness import SharedDetector
 from procguard.agent.plan import JobPlan
 from procguard.client.rendezvous.rounds import Round
-from procguard.lighthouse.recovery.limits import limit_on_failure
+from procguard.lighthouse.recovery.limits import limit_on_failure, time_left_s
 from procguard.lighthouse.recovery.nodes import Cluster
 from procguard.lighthouse.recovery.policy import Attempt, decide
 from procguard.process.oom import OomWatch
 from procguard.report.console.launch import LaunchConsole, log_lines
 from procguard.report.console.wording import event_line
+from procguard.report.facts import Backoff
 from procguard.snapshots.server.core import SnapshotServer
 from procguard.wire.recovery_messages import AttemptReport, Decision
 from procguard.wire.rendezvous_messages import COLD_RETRY
@@ -50,6 +51,8 @@ class Recovery:
         self, plan: JobPlan, hangs: SharedDetector, snapshots: SnapshotServer, console: LaunchConsole
     ) -> None:
         self.decision = Decision()
+        self.counts_earlier_launches = True
+        """Whether they add to the retry period. Edited code has to complete a step first."""
         self._limits = plan.restart_limits
         self._hangs = hangs
         self._snapshots = snapshots
@@ -131,13 +134,16 @@ class Recovery:
     def final_report(self) -> AttemptReport:
         """Complete and return the report on the attempt that has ended."""
         self.observe()
+        self._show(None)
         recorder = self._console.recorder
         # This has entries only if a repeated step made the weights NaN again: whether each rank's own
         # gradients were NaN.
         gradients = self._snapshots.nan_gradients.copy()
         self._report = self._report._replace(
             ran_s=time.monotonic() - self._began_at,
-            earlier_launches_s=recorder.earlier_launches_s if recorder else 0.0,
+            earlier_launches_s=recorder.earlier_launches_s
+            if recorder and self.counts_earlier_launches
+            else 0.0,
             has_repeated_nan=bool(gradients),
             nan_rank=min((rank for rank, is_nan in gradients.items() if is_nan), default=None),
         )
@@ -179,6 +185,9 @@ class Recovery:
     def begin_pause(self, seconds: float) -> None:
         """Start the pause before a restart, and write the newest snapshot meanwhile."""
         self._pause_ends_at = time.monotonic() + seconds
+        if seconds:
+            now = time.time()
+            self._show(Backoff(now + seconds, now + max(seconds, time_left_s(self.decision.history))))
         self._snapshots.save_between_attempts(frees_memory=self.decision.frees_memory)
 
     def pause_left_s(self) -> float:
@@ -188,3 +197,8 @@ class Recovery:
     def workers_starting(self) -> None:
         """Make the workers skip a snapshot that has led to no step, if the policy has chosen older state."""
         self._snapshots.set_trust(is_trusted=not self.decision.uses_older_state)
+        self._show(None)
+
+    def _show(self, backoff: Backoff | None) -> None:
+        if self._console.recorder is not None:
+            self._console.recorder.set_facts(backoff=backoff)

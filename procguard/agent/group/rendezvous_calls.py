@@ -127,6 +127,15 @@ class RendezvousCalls:
         """Report that the local workers have succeeded, and enter the exit barrier."""
         self._call(lambda: self._await_others(timeout_s))
 
+    def run(self, call: Callable[[], messages.Event | None]) -> None:
+        """Make another blocking call in turn, and post its result unless that is None."""
+
+        def run_and_post() -> None:
+            if (event := call()) is not None:
+                self._post(event)
+
+        self._call(run_and_post)
+
     def leave(self, *, has_failed: bool) -> None:
         self._call(lambda: self._rendezvous.leave(has_failed=has_failed))
 

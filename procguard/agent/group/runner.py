@@ -28,6 +28,7 @@ from procguard.agent.workers.warm_restarts import WarmRestarts
 from procguard.client.rendezvous.rounds import Round
 from procguard.containment.essential import Agent, essential_threads
 from procguard.containment.parts import STANDBY
+from procguard.env import HAS_STATE
 from procguard.errors import NodeUnfit, UsageError
 from procguard.exit_codes import USAGE
 from procguard.process.exits import Exit, ExitKind, Stop, StopReason
@@ -150,11 +151,14 @@ class WorkerRunner:
             rendezvous_env = {}
         variables = {SIGNALS_VARIABLE: self._plan.signals_to_handle, **rendezvous_env, **monitor_env}
         variables |= self.snapshots.environment
+        decision = self._state.round.decision or Decision()
+        # A former spare knows of the job's steps only from the decision.
+        if decision.history.highest_step is not None or self.snapshots.has_saved(has_stepped=False):
+            variables[HAS_STATE.name] = "1"
         workers = self._state.group.workers
         files = self._state.files
         try:
             starts = self.preparation.prepare_workers(self._state.round, workers, files, variables)
-            decision = self._state.round.decision or Decision()
             self._start_processes(starts, decision)
             self.snapshots.measure_memory(lambda: list(self._state.pids.values()))
             self.output.show(workers, files)

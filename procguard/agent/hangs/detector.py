@@ -302,6 +302,10 @@ class HangDetector:
             elif letter == "T" and (last := self._latest_reports.get(pid)) and (last.paused or last.waiting):
                 self._watchdog.step(Signal.RESUME, now, pid)
 
+    def reset_idle_time(self) -> None:
+        """Excuse the time since the last progress, as for a worker that waits for its user."""
+        self._watchdog.skip(inf, self._now)
+
     def wants_positions(self) -> bool:
         """Return whether the workers have been idle for so long that their stacks should be sampled."""
         idle_s = self._watchdog.idle_s(self._now)

@@ -36,6 +36,7 @@ from procguard.report.facts import NODES_MAX, Awaited, Saved
 from procguard.report.recorder import Recorder
 from procguard.report.store import REPORT_DIRECTORY
 from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.finished import has_finished
 from procguard.snapshots.server.core import SnapshotServer
 from procguard.snapshots.server.store import Training
 from procguard.snapshots.storage.locations import BucketUrl, locate
@@ -189,6 +190,9 @@ class FactCollector:
             checkpoints=facts.checkpoints,
             checkpoints_written=facts.checkpoints_written,
         )
+        if is_last and facts.checkpoint and not self._has_replicas:
+            step = facts.checkpoint.step - earlier_steps
+            recorder.set_facts(is_training_unfinished=not has_finished(CheckpointDirectory(path), step))
 
     # --- the lighthouse
 

@@ -59,6 +59,8 @@ class RoundState:
         self.round = Round(0, 0, 0, (), "", 0)
         self.was_spare = False
         """Whether the job has run without this node since the node last started its workers."""
+        self.is_edited = False
+        """Whether the code or the command was edited since the job last trained."""
         self.files: Sequence[WorkerFiles] = ()
         self._exits: list[_ExitRecord] = []
         self._stop_began_at = inf

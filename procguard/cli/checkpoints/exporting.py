@@ -36,6 +36,11 @@ ATTEMPTS = 5
 """A running job may delete its newest checkpoint during the export, which then takes the next one."""
 
 
+JSON_MIB_MAX = 16
+YAML_MIB_MAX = 2
+"""The limits of ``--config`` leave room for the labels of a large classifier. YAML is far slower to parse."""
+
+
 class Format(NamedTuple):
     plan: Callable[[StoredModel, dict[str, Any] | None], Export]
     config_name: str
@@ -159,8 +164,13 @@ def _read_config(path: Path, kind: Format) -> dict[str, Any]:
     if path.is_dir():
         path /= kind.config_name
     is_json = path.suffix == ".json" or kind.config_name.endswith(".json")
+    limit_mib = JSON_MIB_MAX if is_json else YAML_MIB_MAX
     try:
-        config = json.loads(path.read_bytes()) if is_json else yaml.load(path.read_bytes(), _ConfigLoader)
+        with path.open("rb") as file:
+            content = file.read((limit_mib << 20) + 1)
+        if len(content) > limit_mib << 20:
+            raise ValueError(f"it exceeds the limit of {limit_mib} MiB")
+        config = json.loads(content) if is_json else yaml.load(content, _ConfigLoader)
     except (OSError, ValueError, yaml.YAMLError) as error:
         raise UsageError(
             f"cannot read --config {str(path)!r}: {printable(str(error))}; pass a plain {kind.config_name}"

@@ -340,6 +340,17 @@ class LighthouseRendezvous:
         with self._changed:
             return self._session.cancel_purpose
 
+    @property
+    def waiting_nodes(self) -> int:
+        """How many nodes wait for a round. While one is running, they are its spares."""
+        with self._changed:
+            return self._session.waiting.have if self._session.waiting else 0
+
+    def absent_nodes(self) -> dict[str, bool]:
+        """Return the nodes that have dropped out of this round, and whether each has left on request."""
+        with self._changed:
+            return self._session.absent_nodes
+
     def refresh(self) -> None:
         """Wait briefly for the run's current status. Call it only while this node is in a round."""
         with self._changed:

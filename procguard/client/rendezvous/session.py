@@ -273,6 +273,13 @@ class NodeSession:
         status = self.status
         return status.purpose if status and self.round and status.round == self.round.id else ""
 
+    @property
+    def absent_nodes(self) -> dict[str, bool]:
+        cause = self.cancel_cause
+        # A node that drains itself is the cause while it is still there.
+        is_absent = cause.kind in (CancelKind.NODE_LEFT, CancelKind.NODE_LOST) and not self.cancel_purpose
+        return ({cause.node: cause.kind is CancelKind.NODE_LEFT} if is_absent else {}) | self._next_absences
+
     # --- messages from the lighthouse
 
     def receive(self, message: Message, now: float) -> None:

@@ -172,7 +172,10 @@ class Run:
         if report.origin and self._is_about_round(name, node, report):
             self._record_origin(report.origin)
         if report.purpose and self._is_about_round(name, node, report):
-            self._restart_for(report.purpose, f"{name} requested a {report.purpose}", name)
+            if report.purpose == DRAIN:  # the node is preempted
+                self._restart_for(DRAIN, f"{name} is leaving", name, CancelKind.NODE_LEFT)
+            else:
+                self._restart_for(report.purpose, f"{name} requested a {report.purpose}", name)
         if report.failure and self._is_about_round(name, node, report) and not self.cancel_reason:
             self.failure = f"workers failed on {name}: {report.failure}"
             self.cancel_round(self.failure, report.failure_kind, name)
@@ -256,7 +259,7 @@ class Run:
             self.cancel_reason = reason
             self._cancel_cause = CancelCause(kind, node)
 
-    def _restart_for(self, purpose: str, reason: str, node: str) -> None:
+    def _restart_for(self, purpose: str, reason: str, node: str, kind: CancelKind = CancelKind.OTHER) -> None:
         """Cancel the round deliberately.
 
         A failure that a peer has already reported was only a consequence, and does not count.
@@ -265,7 +268,7 @@ class Run:
             self.failure = ""
             self.cancel_reason = ""
         self._purpose = self._purpose or purpose
-        self.cancel_round(reason, node=node)
+        self.cancel_round(reason, kind, node)
 
     @property
     def _can_exclude(self) -> bool:
@@ -366,7 +369,11 @@ class Run:
         kind = CancelKind.NODE_LEFT if has_left else CancelKind.NODE_LOST
         self.cancel_round(f"{name} was lost: {why}", kind, name)
         # Record the absence separately, unless the cancellation's cause already states it.
-        if name != self._cancel_cause.node or self._cancel_cause.kind.is_worker_failure:
+        if (
+            name != self._cancel_cause.node
+            or self._cancel_cause.kind.is_worker_failure
+            or self._purpose == DRAIN
+        ):
             self._absences.setdefault(name, Absence(name, bool(has_left)))
 
     def _check_restart_is_possible(self, live_count: int) -> None:

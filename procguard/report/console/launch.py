@@ -65,6 +65,8 @@ class LaunchConsole:
         """Set before ``recorder``, if the job has one."""
         self.has_peers = False
         """Whether the job can have other nodes."""
+        self.is_late = False
+        """Whether the same job had finished before this node started."""
 
         # These are for ``Publisher``, which runs the dashboard and the webhook.
         self.on_report_finished: Callable[[Recorder | None, Outcome], None] = lambda recorder, outcome: None
@@ -81,6 +83,8 @@ class LaunchConsole:
         """Whether the job or this node was stopped on request."""
         self.has_left = False
         """Whether this node is exiting on its own, so that the job may continue."""
+        self.has_handed_over = False
+        """Whether it knows that other nodes remain."""
         self.step = 0
         self.failures = 0
         self.relaunch_step: int | None = None

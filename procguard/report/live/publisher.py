@@ -93,7 +93,10 @@ class Publisher:
             elif self._recorder is not None:
                 return
         self._update_lighthouse()
-        if self._has_audience:
+        has_missed_job = (
+            self._console.is_late and bool(self._console.start_error) and not self._console.is_open
+        )
+        if self._has_audience and not has_missed_job:
             self._publish_end()
 
     def _update_lighthouse(self) -> None:
@@ -277,6 +280,8 @@ class Publisher:
     def _should_post_end_without_grant(self, was_lighthouse_silent: bool) -> bool:
         lighthouse = self._lighthouse
         receipt = lighthouse.receipt
+        if self._console.has_handed_over:
+            return False
         if receipt is None or lighthouse.contact is None:
             return self._is_writer
         # A lighthouse that a launcher runs exits with the job. If it was silent even before, its node may be

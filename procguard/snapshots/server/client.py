@@ -129,6 +129,9 @@ class SnapshotClient:
     def announce_write_status(self, *, is_failing: bool) -> None:
         self._update(WorkerUpdate(write_failing=is_failing))
 
+    def announce_partial_signal(self, *, was_signaled: bool) -> None:
+        self._update(WorkerUpdate(was_signaled=was_signaled))
+
     def announce_stop(self) -> None:
         """Tell the launcher that this worker is exiting on request and must not be restarted."""
         self._update(WorkerUpdate(stopped=True))

@@ -59,6 +59,7 @@ class SnapshotServer:
 
     Attributes:
         stop_requested: becomes True when a worker reports that it is exiting on request.
+        signaled_workers: the values of ``WorkerUpdate.was_signaled`` so far.
         warnings: the workers' latest warning on each topic. It is empty once they have withdrawn it.
         versions: those of the workers' Python and frameworks, by name.
         has_begun_resume: becomes True when a worker asks for its snapshots. The launcher resets it.
@@ -69,6 +70,7 @@ class SnapshotServer:
 
     def __init__(self, shutdown_timeout_s: float = inf) -> None:
         self.stop_requested = False
+        self.signaled_workers: set[bool] = set()
         self.warnings: dict[str, str] = {}
         self.versions: dict[str, str] = {}
         self.has_begun_resume = False
@@ -138,6 +140,11 @@ class SnapshotServer:
     def has_saved(self, *, has_stepped: bool) -> bool:
         """Return whether a restart would resume. After a step, the state may be on disk instead."""
         return self._has_resumed or self._store.has_saved(has_stepped=has_stepped)
+
+    def forget_stop(self) -> None:
+        """Call if the job continues although its workers have stopped on request, as in a drain."""
+        self.stop_requested = False
+        self.signaled_workers = set()
 
     def begin_attempt(self, *, has_buffers: bool, retries_nan: bool) -> None:
         """Set whether the next workers may keep snapshots, and may restart again if a NaN returns."""
@@ -333,6 +340,8 @@ class SnapshotServer:
     def _record_status(self, update: WorkerUpdate) -> None:
         if update.resumed:
             self._has_resumed = True
+        elif update.was_signaled is not None:
+            self.signaled_workers.add(update.was_signaled)
         elif update.nan_gradients is not None:
             rank, is_nan = update.nan_gradients
             self.nan_gradients[rank] = is_nan

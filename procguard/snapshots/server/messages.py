@@ -94,6 +94,8 @@ class WorkerUpdate(Struct, frozen=True, omit_defaults=True):
     """The worker has loaded a saved state."""
     nan_gradients: tuple[Annotated[int, Meta(ge=0, le=1 << 32)], bool] | None = None
     """A repeated step has spoiled the weights again: the rank, and whether its own gradients were NaN."""
+    was_signaled: bool | None = None
+    """Precedes ``stopped`` if a signal to only some ranks is the cause: whether this rank is among them."""
 
 
 class ServerUpdate(Struct, frozen=True, omit_defaults=True):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import errno
+import os
 import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from procguard.env import HAS_STATE
 from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots.storage.bucket import RETRY_S
 
@@ -38,6 +40,9 @@ def may_pass(error: BaseException) -> bool:
 def use_directory(directory: object, function: Callable[[], T]) -> T:
     """Call ``function`` on a trainer's checkpoint directory, and repeat it after errors that may pass.
 
+    Any error may pass if this launch has used the directory before: a share can be remounted, and a
+    credential renewed.
+
     Raises:
         CheckpointError: such errors have lasted for ``RETRY_S``. The launcher may restart the trainer.
         UsageError: there was another error.
@@ -48,8 +53,9 @@ def use_directory(directory: object, function: Callable[[], T]) -> T:
         try:
             return function()
         except OSError as error:
-            if not may_pass(error) or time.monotonic() > deadline:
-                kind = CheckpointError if may_pass(error) else UsageError
+            is_temporary = may_pass(error) or HAS_STATE.read(os.environ)
+            if not is_temporary or time.monotonic() > deadline:
+                kind = CheckpointError if is_temporary else UsageError
                 raise kind(f"cannot use checkpoint_dir {str(directory)!r}: {error}") from None
         pause_s = min(2 * pause_s, 1.0)
         time.sleep(pause_s)

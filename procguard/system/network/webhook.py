@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import json
 import logging
+import re
 import threading
 import urllib.error
 import urllib.request
@@ -27,6 +28,7 @@ HEADERS = {"Content-Type": "application/json", "User-Agent": "ProcGuard"}
 """Discord rejects the default agent of urllib."""
 CONTENT_CHARS_MAX = 1_900
 """Discord rejects a message of more than 2,000 characters."""
+_MARKDOWN = re.compile(r"[\\*_~`|<>\[\]]|^[#-]", re.MULTILINE)
 
 _log = logging.getLogger(__name__)
 
@@ -63,12 +65,14 @@ class Webhook:
         """Queue an event for delivery. ``on_done`` learns on another thread whether it was accepted.
 
         The ``text`` field is escaped for Slack, and an unescaped copy is added as ``plain_text``.
-        Discord shows ``content``. If the queue is full, the event is dropped without a call of ``on_done``.
+        Discord shows ``content``, in which Markdown is escaped. If the queue is full, the event is dropped
+        without a call of ``on_done``.
         """
         if isinstance(text := event.get("text"), str):
             # Slack reads <...> as a mention or a link even if formatting is off.
             slack = {"text": html.escape(text, quote=False), "mrkdwn": False}
-            discord = {"content": text[:CONTENT_CHARS_MAX], "allowed_mentions": {"parse": []}}
+            content = _MARKDOWN.sub(r"\\\g<0>", text)
+            discord = {"content": content[:CONTENT_CHARS_MAX], "allowed_mentions": {"parse": []}}
             event = {**event, **slack, **discord, "plain_text": text}
         if self._slots.acquire(blocking=False):
             self._thread.call(partial(self._deliver, json.dumps(event, default=str).encode(), on_done))

@@ -138,6 +138,7 @@ class Checkpointer:
                 stop_signals=stop_signals,
                 timeout=timeout,
             )
+            self._session.may_only_evaluate = True
             # With a loop, the resume finishes only when the script has returned to its saved batch.
             if loop is None:
                 self._session.finish_resume()
@@ -165,6 +166,7 @@ class Checkpointer:
             if not hasattr(bound, "__index__"):
                 raise UsageError(f"epochs() got {bound!r}; pass integers, as for range()")
         self._prepare_for_exit()
+        self._session.may_only_evaluate = False
         return loop.epochs(operator.index(start), operator.index(stop))
 
     @property

@@ -63,7 +63,7 @@ from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer
 from procguard.client.uncaught import install_exit_hook
 from procguard.containment.observers import check_disabled_names
-from procguard.env import TrainerSettings
+from procguard.env import HAS_STATE, TrainerSettings
 from procguard.errors import UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.keeper import announce_directory
@@ -72,6 +72,8 @@ from procguard.snapshots.schedule import OVERHEAD
 from procguard.snapshots.storage.interface import Storage
 
 TIMEOUT = timedelta(minutes=10)
+SIGNALED = 2
+"""A rank's cause for a stop. It is 1 after ``request_stop``, and otherwise 0."""
 
 _log = logging.getLogger(__name__)
 
@@ -105,6 +107,7 @@ class Session:
 
     Attributes:
         step: the number of completed steps, including those before a resume.
+        may_only_evaluate: whether a close without any new step leaves the training unfinished.
     """
 
     def __init__(
@@ -149,6 +152,9 @@ class Session:
         with resuming():
             self._snapshots.resume(self._read, self._load, reads_again=loads_again)
             self._description = state.describe_model()
+        self.may_only_evaluate = False
+        # After a restart, earlier attempts may have trained all steps.
+        self._untrained_step = self.step if self.step and not HAS_STATE.read(os.environ) else None
         self._updates = _Updates(state, self._snapshots, settings)
         self._observers = SessionObservers(self._snapshots, self.ranks, state, self.step, self._resumed)
         self._snapshots.may_save = self._observers.may_save
@@ -253,8 +259,11 @@ class Session:
 
     def _save_and_stop(self, step: int) -> None:
         """Write a checkpoint. Then exit after a stop request, or raise ``KeyboardInterrupt`` after Ctrl-C."""
-        # The vote has one flag for both causes.
-        if any(self.ranks.gather(self._wants_stop)):
+        # The vote has one flag for all causes.
+        causes = self.ranks.gather(SIGNALED if self._was_signaled else int(self._wants_stop))
+        if any(causes):
+            if set(causes) == {0, SIGNALED} and (launcher := self._snapshots.launcher) is not None:
+                launcher.announce_partial_signal(was_signaled=causes[self.ranks.rank] == SIGNALED)
             self._snapshots.announce_stop()
             with suppress(SystemExit):  # from the script's own signal handler
                 self._close(has_failed=False)
@@ -319,6 +328,8 @@ class Session:
         error = sys.exc_info()[1]  # a script may call this in a ``finally`` block
         updates = self._updates
         is_complete = error is None and not (self._wants_stop or self._ctrl_c.was_raised)
+        if self.may_only_evaluate and self.step == self._untrained_step:
+            is_complete = False
         # Without optimizer hooks, the error may have interrupted an update, so assume that it has.
         updates.is_mid_step |= isinstance(error, Exception) and not updates.are_hooked
         if isinstance(error, Exception) and not (self._is_closed or updates.is_mid_step):
