@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import update_wrapper
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 EXIT_FUNCTIONS = ((sys, "exit"), (builtins, "exit"), (builtins, "quit"))
 """The functions that raise ``SystemExit``, by module and name."""
@@ -45,6 +45,14 @@ class ExitFunction:
                 status = args[0] if args else kwargs.get("code")
                 self.requested_success = is_success(status)
             self._notify(self._name)
+        except Exception as error:
+            if TYPE_CHECKING:
+                from procguard.containment import error_log
+            else:
+                from . import error_log
+
+            error_log.record_if_internal(error, "cleanup", "the script's exit was not recorded")
+            raise
         finally:
             # ``notify`` can raise during interpreter shutdown. The exit function must still run.
             self._function(*args, **kwargs)
