@@ -25,8 +25,8 @@ import os
 import socket
 import threading
 from collections import deque
-from collections.abc import Callable, Collection
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from math import inf
 from pathlib import Path
@@ -35,8 +35,9 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
+from procguard.containment import error_log
 from procguard.containment.essential import essential_threads
-from procguard.containment.parts import SNAPSHOTS
+from procguard.containment.parts import MIRRORS, SNAPSHOTS
 from procguard.env import DIRECTORY_REPORT
 from procguard.errors import ProtocolError, UsageError
 from procguard.snapshots import channel
@@ -253,15 +254,14 @@ class SnapshotServer:
                 start_thread("procguard-snapshots", self._serve, connection)
 
     def _serve(self, connection: socket.socket) -> None:
-        with connection, SNAPSHOTS:
+        with connection:
             try:
-                restarts = self.on_restart_request is not None
-                messages.send(connection, replace(self._greeting, restarts=restarts))
-                self._serve_request(connection, messages.receive(connection, Request))
-            except ConnectionError:
-                pass  # the worker has exited, or has closed its client
-            except (ProtocolError, UsageError, OSError) as error:
-                _log.warning("Rejecting a worker's request to the snapshot server: %s", error)
+                with _rejecting_bad_requests():
+                    restarts = self.on_restart_request is not None
+                    messages.send(connection, replace(self._greeting, restarts=restarts))
+                    self._serve_request(connection, messages.receive(connection, Request))
+            except Exception as error:  # noqa: BLE001 - the worker fails, as it needs its slots to resume
+                error_log.record(error, SNAPSHOTS.name, "a worker cannot reach its snapshots")
         self._connections.discard(connection)
 
     def _serve_request(self, connection: socket.socket, request: Request) -> None:
@@ -272,28 +272,29 @@ class SnapshotServer:
         - ``ranks=8`` asks for the slots of 8 local ranks, which new workers do in order to resume.
         """
         self.has_request = True
-        self._report_directory(request.directory)
+        SNAPSHOTS.call(self._report_directory, request.directory)
         self.versions = request.versions or self.versions
         path = locate(request.directory)
-        # The script has moved on from these trainings, so their snapshots need not stay in memory.
-        for superseded in map(locate, request.supersedes):
-            if self._store.retire(superseded):
-                self._writer.save_and_release(superseded)
-        if self._store.is_new(path):
-            with SNAPSHOTS:
+        with SNAPSHOTS:
+            # The script has moved on from these trainings, so their snapshots need not stay in memory.
+            for superseded in map(locate, request.supersedes):
+                if self._store.retire(superseded):
+                    self._writer.save_and_release(superseded)
+            if self._store.is_new(path):
                 self._save_abandoned_directories(path)
         mirror_service = self._store.mirror_service(path, self.save)
         if request.mirrors:
-            mirror_service.serve_trainer(connection)
+            with MIRRORS, _rejecting_bad_requests():
+                mirror_service.serve_trainer(connection)
             return
         if request.ranks:
             self.has_begun_resume = True
             self.is_checkpoint_failing = False
             if self._peaks is not None:
-                self._peaks.expect_growth()
+                SNAPSHOTS.call(self._peaks.expect_growth)
             # The nodes of the previous attempt stop watching each other. Their mirrors remain.
-            mirror_service.end_session()
-            self._writer.cancel_save()  # the resume writes whatever is still needed
+            MIRRORS.call(mirror_service.end_session)
+            SNAPSHOTS.call(self._writer.cancel_save)  # the resume writes whatever is still needed
         slots_by_rank = self._store.slots_for(path, request.ranks or 0)
         self._connections.add(connection)
         # The workers write their snapshots directly to these descriptors, without further messages.
@@ -377,3 +378,13 @@ class SnapshotServer:
                     self._report = None
                 except OSError as error:
                     _log.warning("Cannot report the checkpoint directory in %s: %s", report, error)
+
+
+@contextmanager
+def _rejecting_bad_requests() -> Iterator[None]:
+    try:
+        yield
+    except ConnectionError:
+        pass  # the worker has exited, or has closed its client
+    except (ProtocolError, UsageError, OSError) as error:
+        _log.warning("Rejecting a worker's request to the snapshot server: %s", error)
