@@ -74,6 +74,7 @@ class Runner:
                 "INJECT": json.dumps(plan),
                 # A replica whose peer has failed permanently waits this long in each of its attempts.
                 "PROCGUARD_QUORUM_TIMEOUT_SEC": str(self._timeout_s / 6),
+                "PROCGUARD_CONNECT_TIMEOUT_SEC": str(self._timeout_s / 6),
                 "TMPDIR": str(directory),
                 "PROCGUARD_ERROR_DIR": str(directory),
             },

@@ -96,7 +96,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except Exception as error:
         if not is_internal(error):  # such as the error of a custom rendezvous backend
             raise
-        status = _fail_with_internal_error(error, level)
+        error_log.record(error, "launcher", LOSS)
+        status = FAILED
     with log_output(LOG_FORMAT, level, shared_after=None if status == DONE else 0):
         console.close(status)
         if publisher is not None:
@@ -122,12 +123,6 @@ def _export_settings(line: CommandLine) -> CommandLine:
     os.environ.update(variables)
     os.environ.update(_script_defaults(line.options))
     return line
-
-
-def _fail_with_internal_error(error: Exception, level: str) -> int:
-    with log_output(LOG_FORMAT, level):
-        error_log.record(error, "launcher", LOSS)
-    return FAILED
 
 
 def _script_defaults(options: Mapping[str, Any]) -> dict[str, str]:
