@@ -37,14 +37,20 @@ STOPPED = SIGNAL_BASE + 15
 LOST_PEERS = 200
 """The lighthouse (quorum server), another node, or another rank died or was unreachable. Retryable."""
 
+_NO_RESTART = "_procguard_forbids_restart"
 _LOST_PEER_ERRORS = (LighthouseUnreachable, QuorumTimeout, RendezvousTimeout, ReplicaGroupLost)
+
+
+def forbid_restart(error: BaseException) -> None:
+    """Make a program that terminates with ``error`` exit with ``DO_NOT_RETRY``."""
+    vars(error)[_NO_RESTART] = True
 
 
 def code_for(error: BaseException) -> int:
     """Return the exit code for a program that terminates with ``error``."""
     if isinstance(error, UsageError):
         return USAGE
-    if isinstance(error, (JobFinished, ReplicasDiverged)):
+    if isinstance(error, (JobFinished, ReplicasDiverged)) or _NO_RESTART in vars(error):
         return DO_NOT_RETRY
     if isinstance(error, (NodeUnfit, ReplicaQuarantined)):
         return UNFIT_NODE

@@ -31,6 +31,7 @@ from functools import lru_cache
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+from procguard.containment.parts import HANG_DETECTION
 from procguard.env import TrainerSettings, WorkerSettings
 from procguard.errors import ConfigError
 from procguard.system.progress import Signal
@@ -204,10 +205,13 @@ class Reporter:
                 stack.enter_context(manager.phases.during(Phase.PAUSED))
             yield
 
+    @HANG_DETECTION.function(even_if_off=True)
     def send_state_if_changed(self) -> None:
         if self.channel.has_supervisor and self._state() is not self.last_sent_state:
             self.send(is_state=True)
 
+    # The launcher also needs the steps for its restart limits, so an error does not turn this off.
+    @HANG_DETECTION.function(otherwise=False, even_if_off=True)
     def send(self, interval_s: float = 0.0, **fields: Any) -> bool:
         """Send ``fields`` and the current state. Skips a repeat within ``interval_s``, and returns False."""
         now = time.monotonic()
@@ -238,6 +242,7 @@ class Reporter:
                 self._sent_at[kind] = -inf
         return True
 
+    @HANG_DETECTION.function(even_if_off=True)
     def send_step(self, step: int) -> None:
         """Send a completed step, or keep it for ``send_unsent_step`` if it is too soon or the send fails."""
         is_sent = self.send(INTERVAL_S, step=step) and self.last_sent_state is not None
@@ -245,6 +250,7 @@ class Reporter:
         if not is_sent:
             self.start_thread()
 
+    @HANG_DETECTION.function(even_if_off=True)
     def send_unsent_step(self) -> None:
         """Send the step that the rate limit held back, which may be the last before a pause or an exit."""
         step = self._unsent_step
@@ -259,6 +265,7 @@ class Reporter:
             self._has_thread = True
             _thread.start_new_thread(self._run, ())  # not a Thread, so that user code cannot join it
 
+    @HANG_DETECTION.function(even_if_off=True)
     def tick(self) -> None:
         """Poll the state and report it. Reporting every change as it happens would be too expensive."""
         has_progressed, self.has_progressed = self.has_progressed, False
@@ -270,6 +277,7 @@ class Reporter:
         if self._has_guard and (has_progressed or is_paused_or_waiting):
             _heartbeat().keep_alive(allow_first=False)
 
+    @HANG_DETECTION.function(even_if_off=True)
     def watch_compiler(self) -> None:
         """Register callbacks that pause hang detection while ``torch.compile`` compiles.
 

@@ -21,7 +21,7 @@ PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _COMMUNICATION_ERROR = re.compile("gloo|nccl|timed out|timeout|connection", re.IGNORECASE)
 """PyTorch raises many errors of its backends as a plain ``RuntimeError``."""
-_REJECTIONS = (RuntimeError, TypeError, ValueError, BufferError, OverflowError)
+_REJECTIONS = (RuntimeError, TypeError, ValueError, BufferError, OverflowError, ReferenceError)
 
 
 def must_propagate(error: BaseException) -> bool:

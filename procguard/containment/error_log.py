@@ -111,6 +111,17 @@ def lines_by_part() -> dict[str, str]:
     return {key.partition(".")[0]: line for key, line in sorted(reported.copy().items()) if line}
 
 
+def newest_lines(count: int) -> str:
+    """Return the lines of this node's latest errors, newest first, and name the parts of all others."""
+    lines_by_part()
+    keys = [key for key, line in reversed(reported.copy().items()) if line]
+    lines = [reported[key] for key in keys[:count]]
+    if others := keys[count:]:
+        names = ", ".join(sorted({key.partition(".")[0] for key in others}))
+        lines.append(f"Earlier internal errors: {len(others)}, in {names}.")
+    return " ".join(lines)
+
+
 def summarize(error: BaseException) -> str:
     """Return the error's type and its place in ProcGuard. The message is left out, as it can hold secrets."""
     own = [entry for entry in entries_of(error) if is_own(entry.tb_frame)]
@@ -167,6 +178,8 @@ def _tracebacks(error: BaseException | None) -> Iterator[str]:
             code = entry.tb_frame.f_code
             yield f'  File "{code.co_filename}", line {entry.tb_lineno}, in {code.co_name}'
         message = ", ".join(argument for argument in error.args if isinstance(argument, str))
+        # An error from another thread may hold its traceback as text, in which source lines are indented.
+        message = re.sub(r"^ {4}.*\n", "", message, flags=re.MULTILINE)
         yield f"{type(error).__name__}: {_without_secrets(message)}"
         error = error.__cause__ or error.__context__
 

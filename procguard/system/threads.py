@@ -129,6 +129,6 @@ def _run_and_set_result(future: Future[R], job: Callable[[], R]) -> None:
 
 def _is_bug(error: BaseException) -> bool:
     """A bug keeps its frames, from which the thread that waits for the result tells whose error it is."""
-    from procguard.containment.causes import is_unrelated_to_value
+    from procguard.containment.causes import is_internal
 
-    return is_unrelated_to_value(error)
+    return is_internal(error)

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from procguard.agent.hangs.evidence import Frame, RankState
 from procguard.agent.hangs.origin import find_origin
 from procguard.agent.hangs.root_cause import diagnose
-from procguard.containment.error_log import HEADLINE
-from procguard.containment.parts import REPORT, WARNINGS
+from procguard.containment.error_log import HEADLINE, newest_lines
+from procguard.containment.parts import OBSERVERS, REPORT, WARNINGS
 from procguard.report.console.launch import LaunchConsole
 from procguard.report.live.account import account_of
 from procguard.report.live.alerts import risk_alerts
@@ -71,3 +71,12 @@ def test_a_contained_error_fails_the_selftest(tmp_path, monkeypatch):
     with pytest.raises(selftest.JobFailed, match=HEADLINE):
         job.describe_machine()
     assert "ZeroDivisionError: " in job.log()
+
+
+def test_the_newest_errors_are_shown_and_all_others_are_counted(internal_errors):
+    for boundary in OBSERVERS.values():
+        boundary.call(bug)
+    text = newest_lines(2)
+    assert text.count(HEADLINE) == 2 and f": {len(OBSERVERS) - 2}, in" in text
+    assert all(name in text for name in OBSERVERS)
+    assert len(internal_errors()) == len(OBSERVERS)

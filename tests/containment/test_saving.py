@@ -16,6 +16,7 @@ from procguard.adapters.torch.checkpointing.saving.background import StableTenso
 from procguard.adapters.torch.checkpointing.saving.layout import Planner
 from procguard.adapters.torch.checkpointing.saving.side_streams import SideStreams
 from procguard.errors import CheckpointError
+from procguard.exit_codes import DO_NOT_RETRY, FAILED, code_for
 from procguard.snapshots.schedule import Schedule
 from tests.adapters.torch.one_world.in_launcher import Crash, server  # noqa: F401
 
@@ -87,3 +88,13 @@ def test_a_final_checkpoint_that_fails_fails_the_job(tmp_path, internal_errors):
         train(tmp_path, (Planner, "lay_out"), range(6, 99))
     assert len(internal_errors()) == 1
     assert train(tmp_path) == (5, [])
+
+
+@pytest.mark.parametrize(("first_broken_step", "exit_code"), [(0, DO_NOT_RETRY), (6, FAILED)])
+def test_a_job_that_has_never_saved_is_not_trained_again(
+    tmp_path, internal_errors, first_broken_step, exit_code
+):
+    with pytest.raises(CheckpointError) as raised:
+        train(tmp_path, (Planner, "lay_out"), range(first_broken_step, 99))
+    assert code_for(raised.value) == exit_code
+    assert internal_errors()

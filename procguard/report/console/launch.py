@@ -125,7 +125,7 @@ class LaunchConsole:
     @REPORT.function(even_if_off=True)
     def collect_internal_errors(self) -> None:
         """Add the errors of this launcher and its workers to the last line, the report and the alerts."""
-        if self._relay or not (text := " ".join(list(error_log.lines_by_part().values())[:ERRORS_SHOWN_MAX])):
+        if self._relay or not (text := error_log.newest_lines(ERRORS_SHOWN_MAX)):
             return
         self._warnings[INTERNAL_ERROR_TOPIC] = text
         if self.recorder is not None:

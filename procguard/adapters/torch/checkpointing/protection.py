@@ -25,6 +25,7 @@ from procguard.adapters.torch.checkpointing.reader import DryReader, Reader
 from procguard.adapters.torch.checkpointing.saving.live_state import CapturedState, CaptureFailed, error_text
 from procguard.adapters.torch.checkpointing.saving.retries import Backoff
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.containment import error_log
 from procguard.containment.causes import is_from_signal_handler, is_internal
 from procguard.containment.parts import SNAPSHOTS, WARNINGS
 from procguard.env import TrainerSettings
@@ -173,7 +174,7 @@ class Protection:
             if is_from_signal_handler(error):
                 raise
             if is_internal(error):
-                SNAPSHOTS.record(error)
+                error_log.record(error, SNAPSHOTS.name, "the first snapshot could not be checked")
             return 0, [], error_text(error)
 
     @WARNINGS.function(otherwise="", even_if_off=True)

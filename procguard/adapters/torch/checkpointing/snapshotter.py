@@ -64,7 +64,7 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.state.model import ModelState
 from procguard.containment.parts import SNAPSHOTS
 from procguard.errors import CheckpointError, UsageError
-from procguard.exit_codes import STOPPED
+from procguard.exit_codes import STOPPED, forbid_restart
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import ONE_REPLICA, Chunk, Job
 from procguard.snapshots.options import CheckpointOptions
@@ -516,9 +516,13 @@ class Snapshotter:
             write(None, is_complete=False)
         except CaptureBroken:
             write(None, is_complete=False)
-            raise CheckpointError(
+            error = CheckpointError(
                 f"the final checkpoint, of step {step}, is missing because ProcGuard had an internal error"
-            ) from None
+            )
+            # Without any saved state, a restart would repeat the whole training, and fail again.
+            if self._protection is not None and not self._protection.step:
+                forbid_restart(error)
+            raise error from None
 
     def announce_early_exit(self) -> None:
         """Tell ``procguard-run`` that the script has left its epoch loop early."""

@@ -7,7 +7,7 @@ inputs from which the loaders were created, and the running sums of logged metri
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from time import monotonic, perf_counter
 from typing import Any, TypedDict
 
@@ -21,6 +21,7 @@ from procguard.adapters.torch.state.declared import Registered
 from procguard.adapters.torch.state.objects import TENSOR, assign, members_of
 from procguard.adapters.torch.state.rng import generator_state, restore_generators
 from procguard.adapters.torch.state.side_effects import AttributeBackup
+from procguard.containment.parts import CONSOLE
 
 
 def log_steps(validation: Any) -> Registered:
@@ -87,8 +88,8 @@ def lasting_gradients(trainer: Any) -> list[Any]:
     return [parameter.grad for parameter in trainer.strategy.model.parameters()]
 
 
-@contextmanager
-def showing_whole_epoch(trainer: Any, began_at: int) -> Iterator[None]:
+@CONSOLE.function(otherwise=nullcontext())
+def showing_whole_epoch(trainer: Any, began_at: int) -> AbstractContextManager[object]:
     """Give the progress bar of a resumed epoch the total that it had before the restart.
 
     With ``max_steps=100``, an epoch that began at step 80 has a total of 20, also after a resume at step 90.
@@ -103,7 +104,7 @@ def showing_whole_epoch(trainer: Any, began_at: int) -> Iterator[None]:
         if trained and trainer.max_steps > 0 and trainer.progress_bar_callback is not None:
             require_hooks(trainer, PROGRESS_BAR_HOOKS)
             wrap(patches, trainer.progress_bar_callback, "on_train_epoch_start", begin_bar)
-        yield
+        return patches.pop_all()
 
 
 class Creation(TypedDict):

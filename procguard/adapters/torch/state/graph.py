@@ -191,7 +191,7 @@ class ObjectGraph:
 
     def _objects_in(self, path: str, value: Any, limit: int, nesting: int = 0) -> Iterator[tuple[str, Any]]:
         """Yield ``value`` or its items, if they are objects that have no name yet."""
-        if type(value) in SCALARS or self.path_of(value) is not None:
+        if type(value) in SCALARS or self.path_of(value) is not None or objects.is_dead_proxy(value):
             return
         if not objects.is_value(value):
             yield path, value

@@ -17,8 +17,9 @@ import enum
 import re
 import sys
 import sysconfig
+import weakref
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache, partial
 from types import FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
@@ -38,6 +39,7 @@ CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 CONTAINER_BASES = (OrderedDict, *CONTAINERS)
 """The classes that store the items of their subclasses."""
 NAMESPACES = (SimpleNamespace, argparse.Namespace)
+_PROXIES = frozenset(weakref.ProxyTypes)
 TENSOR = "tensor "
 """Precedes the name of a parameter or buffer among the members of a module."""
 _VALUES = (*CONTAINERS, *WRITTEN_AS_TEXT, *SCALARS, enum.Enum, bytearray, np.dtype, torch.dtype)
@@ -86,11 +88,28 @@ def is_part_of(value: Any, owner: Any, *, follows_libraries: bool) -> bool:
     return follows_libraries or has_state_dict(value) or package == library_of(type(owner))
 
 
+def is_dead_proxy(value: Any) -> bool:
+    """Return whether ``value`` is a weak proxy without its object, for which ``isinstance`` raises."""
+    if type(value) not in _PROXIES:
+        return False
+    try:
+        return value.__class__ is None
+    except ReferenceError:
+        return True
+
+
+def _without_dead_proxies(members: Mapping[str, Any]) -> Mapping[str, Any]:
+    if _PROXIES.isdisjoint(map(type, members.values())):
+        return members
+    return {key: member for key, member in members.items() if not is_dead_proxy(member)}
+
+
 def members_of(value: Any, *, with_tensors: bool = False) -> dict[str, Any]:
     """Return the attributes and slots of an object. ``with_tensors`` adds those of a module's state dict."""
     if isinstance(value, nn.Module):
         return _members_of_module(value, with_tensors)
-    members = {key: member for key, member in getattr(value, "__dict__", {}).items() if is_saved(key)}
+    attributes = _without_dead_proxies(getattr(value, "__dict__", {}))
+    members = {key: member for key, member in attributes.items() if is_saved(key)}
     if isinstance(value, torch.optim.Optimizer):
         return {
             key: member for key, member in members.items() if _is_saved_in_optimizer(type(value), key, member)
@@ -114,7 +133,8 @@ def _is_saved_in_optimizer(kind: type, key: str, value: Any) -> bool:
 def _members_of_module(module: nn.Module, with_tensors: bool) -> dict[str, Any]:
     members: dict[str, Any] = {}
     if not engines.is_wrapper(module):
-        members = {key: member for key, member in vars(module).items() if _is_saved_in_module(key)}
+        attributes = _without_dead_proxies(vars(module))
+        members = {key: member for key, member in attributes.items() if _is_saved_in_module(key)}
         views = [
             key
             for key, member in members.items()

@@ -146,7 +146,10 @@ def _device_modules() -> list[Any]:
 
 
 def is_generator(value: Any) -> bool:
-    return isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom)
+    try:
+        return isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom)
+    except ReferenceError:  # a proxy whose object is gone
+        return False
 
 
 def state_of(generator: Any) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from procguard.adapters.torch.checkpointing.memory import SnapshotMemory
 from procguard.adapters.torch.checkpointing.mirroring import CONSEQUENCE, Mirroring
 from procguard.adapters.torch.checkpointing.resume import Resumed
 from procguard.adapters.torch.groups.rank_group import RankGroup
+from procguard.containment.parts import SNAPSHOTS
 from procguard.errors import CheckpointError
 from procguard.snapshots.directory import ReadChunk
 from procguard.snapshots.format import Part
@@ -156,9 +157,12 @@ class BufferPool:
                 self.mirroring.drop()
                 self.mirroring = None
         if decision.buffer_to_release is not None:
-            self._release_unused()
-            if self._ranks.rank == 0:
-                _warn_of_memory_shortage(len(self.schedule.buffers), dropped_mirrors=decision.drop_mirrors)
+            with SNAPSHOTS:
+                self._release_unused()
+                if self._ranks.rank == 0:
+                    _warn_of_memory_shortage(
+                        len(self.schedule.buffers), dropped_mirrors=decision.drop_mirrors
+                    )
         return None if decision.copy_to is None else self.buffers[decision.copy_to]
 
     def abandon_stale_mirror(self) -> None:

@@ -41,6 +41,8 @@ from procguard.adapters.torch.state.data.records import (
 )
 from procguard.adapters.torch.state.data.tracker import LoaderTracker, listening
 from procguard.adapters.torch.state.rng import restore_generators
+from procguard.containment import error_log
+from procguard.containment.causes import is_unrelated_to_value
 from procguard.system.logs import once_per_console
 
 Iterate = Callable[[], Iterator[Any]]
@@ -88,6 +90,8 @@ class Replay:
         except Exception as error:  # any error can come from code that reads the placeholders
             if not any(current["placeholders"] for current in _passes_in(saved)):
                 raise
+            if is_unrelated_to_value(error):
+                error_log.record(error, "training", "the resume loads the skipped batches again")
             _log.warning(
                 "Loading the %d skipped batches again, because code around the loader reads them (%r)",
                 saved["batches"],

@@ -15,6 +15,8 @@ from procguard.adapters.torch.state.script.walk import script_variables
 from procguard.containment.causes import reading_script_objects
 from procguard.system.text import join_names
 
+INT_BITS_MAX = 1024
+"""Python refuses to print a much longer integer."""
 DEPTH_MAX = 2
 VARIABLES_MAX = 600
 NUMBERS_MAX = 40
@@ -112,7 +114,7 @@ def _read() -> dict[str, str]:
             is_scalar_tensor = kind is torch.Tensor and value.is_cpu and value.ndim == 0
             if (is_scalar_tensor and not value.requires_grad) or issubclass(kind, np.number):
                 value = value.item()
-            if value is None or type(value) is int:
+            if value is None or (type(value) is int and value.bit_length() <= INT_BITS_MAX):
                 numbers[variable.label] = str(value)
             elif type(value) is float:
                 numbers[variable.label] = f"{value:.12g}"

@@ -19,6 +19,7 @@ from procguard.adapters.torch.state import objects
 from procguard.adapters.torch.state.graph import NESTING_MAX, Node, ObjectGraph
 from procguard.adapters.torch.state.shortcuts.contents import Contents, are_same
 from procguard.adapters.torch.state.values import SCALARS
+from procguard.containment.error_log import skipping_unusual_values
 
 BLOCK_MODULES = 32
 """A change to one module has this many compared in full."""
@@ -80,7 +81,11 @@ class _Block:
         containers: list[Any] = []
         self._uncovered = []
         for node in self._nodes:
-            if (module := node.get()) is not None and (own := self._containers_of(module)):
+            own = []
+            if (module := node.get()) is not None:
+                with skipping_unusual_values():
+                    own = self._containers_of(module)
+            if own:
                 self._modules.append(module)
                 containers += own
             else:

@@ -16,6 +16,7 @@ from procguard.adapters.torch.state.data.tracker import (
     LoaderTracker,
     is_in_request,
 )
+from procguard.containment.parts import WARNINGS
 from procguard.env import TrainerSettings
 
 _batches_read = WeakKeyDictionary[Any, int | None]()
@@ -28,6 +29,7 @@ def watch_existing() -> None:
         _batches_read.update(dict.fromkeys(loaders.existing_iterators()))
 
 
+@WARNINGS.function(even_if_off=True)
 def pass_began(iterator: Any) -> None:
     """Watch a result of ``iter(loader)``, unless it serves the training loop or that loop's dataset."""
     if not loaders.is_iterator(iterator):
@@ -38,6 +40,7 @@ def pass_began(iterator: Any) -> None:
         _batches_read[iterator] = None
 
 
+@WARNINGS.function(even_if_off=True)
 def training_began() -> None:
     """Count this instant as a snapshot, so that the first real one can already warn."""
     for iterator in list(_batches_read):
