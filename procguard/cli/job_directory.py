@@ -135,7 +135,8 @@ class JobDirectory:
         if self.launch and self.record is None:
             return f"the newest record in {self.name!r} is damaged or from a newer release. Upgrade ProcGuard"
         if self.record and self.record.outcome:
-            return f"{start}: the last one has exited (outcome: {self.record.outcome})"
+            outcome = "stopped" if self.record.is_rewound else self.record.training_outcome
+            return f"{start}: the last one has exited (outcome: {outcome})"
         if self.record or self.held_lease:
             return f"{start}: no node writes to it. If it is a copy, pass the original"
         if self.lease:

@@ -107,10 +107,7 @@ class _View:
         status = status_of(
             self.job.record, self._newest_checkpoint(), is_running=self.is_running, is_stale=self.job.is_stale
         )
-        if self.job.is_on_full_disk and status.state in ("stale", "waiting"):
-            status.warnings.append(
-                "The job is running, but cannot update its record, because the disk is full."
-            )
+        status.is_disk_full = self.job.is_on_full_disk and status.state in ("stale", "waiting")
         return status
 
     def _newest_checkpoint(self) -> Saved | None:

@@ -44,6 +44,7 @@ class LaunchStatus(Struct):
     awaited: Awaited | None = None
     warnings: list[str] = []
     backoff: Backoff | None = None
+    is_disk_full: bool = False
 
 
 def status_of(
@@ -114,6 +115,8 @@ def status_lines(status: LaunchStatus, now: float) -> list[str]:
 
 def _headline(status: LaunchStatus, now: float) -> str:
     name = status.script or "The job"
+    if status.is_disk_full:
+        return f"{name} is running, but its disk is full, so the following is out of date"
     if status.state == "waiting" or status.updated_at is None:
         return f"{name} is not training: its launchers are waiting for nodes, starting or exiting"
     if status.is_running and status.state != "stale":
@@ -173,6 +176,8 @@ def _incident_rows(incident: Incident, now: float) -> Iterator[tuple[str, str]]:
 
 
 def _unsaved(status: LaunchStatus) -> str:
+    if status.is_disk_full:
+        return "all steps since the last checkpoint"
     if not (steps := status.steps_at_risk):
         return "none"
     duration = f" ({format_duration(steps * status.step_s)})" if status.step_s else ""

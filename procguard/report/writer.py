@@ -140,6 +140,7 @@ class RecordWriter:
                 due_at = time.monotonic() + WRITE_S
                 try:
                     self.is_writing = self._sync(directory, is_chosen=is_chosen, is_last=is_last)
+                    self._full_disk_lock.close()
                 except (OSError, ValueError, UsageError) as error:
                     self._warn(getattr(error, "strerror", "") or str(error))
                     self.is_writing = is_chosen

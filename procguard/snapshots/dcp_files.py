@@ -17,7 +17,7 @@ import pickle  # noqa: TID251  # only writes
 import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from math import prod
@@ -262,9 +262,11 @@ class _Appender:
 def new_archive(file: BinaryIO, pickled: bytes) -> zipfile.ZipFile:
     """Begin a ``torch.save`` archive, to which the caller adds the storages that ``pickled`` names."""
     stream: Any = _Appender(file)
-    archive = zipfile.ZipFile(stream, "w")
-    for name, content in (("data.pkl", pickled), ("byteorder", b"little"), ("version", b"3\n")):
-        archive.writestr(zipfile.ZipInfo(f"archive/{name}"), content)
+    with ExitStack() as on_error:  # otherwise, the archive's finalizer would write to a closed file
+        archive = on_error.enter_context(zipfile.ZipFile(stream, "w"))
+        for name, content in (("data.pkl", pickled), ("byteorder", b"little"), ("version", b"3\n")):
+            archive.writestr(zipfile.ZipInfo(f"archive/{name}"), content)
+        on_error.pop_all()
     return archive
 
 

@@ -22,6 +22,7 @@ NOT_REPLACEMENTS = {
     "training_manager.sum_at_commit": "an attribute of ProcGuard's own",
     "hooks.auto_prepare": "a function of ProcGuard's own",
     "after_import.exec_module": "Python defines its arguments",
+    "loader_workers.worker_init_fn": "a documented callback",
     "worker_signals.worker_init_fn": "a documented callback",
 }
 OWN_IMPLEMENTATIONS = {

@@ -159,8 +159,10 @@ class _Patches:
         return self.options is not None and self.mode.is_one_world
 
     def _prepare_one_world(self) -> None:
+        from procguard.adapters.torch.internals.loader_workers import protect_all_workers
         from procguard.adapters.torch.state.data.other_loaders import watch_loaders
 
+        protect_all_workers()
         watch_loaders()  # the script may evaluate before it trains
         _one_world("edits.fingerprints").note_seed()
         self._report("")

@@ -480,7 +480,8 @@ class GroupLoop:
         if self._machine.state in (WorkerState.FAILED, WorkerState.UNHEALTHY):
             investigator = self._monitor.investigator
             self._monitor.reporter.failed(investigator.secondary_ranks, investigator.internal_ranks)
-            self._observers.notify(lambda observer: observer.workers_failed())
+            if not self._machine.observed.has_quit_debugger:
+                self._observers.notify(lambda observer: observer.workers_failed())
         if self._recovery:
             self._recovery.workers_stopped()
         self._step(event)

@@ -93,9 +93,7 @@ class Publisher:
             elif self._recorder is not None:
                 return
         self._update_lighthouse()
-        has_missed_job = (
-            self._console.is_late and bool(self._console.start_error) and not self._console.is_open
-        )
+        has_missed_job = self._console.is_late and not self._console.is_open
         if self._has_audience and not has_missed_job:
             self._publish_end()
 

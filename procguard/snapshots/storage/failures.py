@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import time
 from collections.abc import Callable
@@ -11,8 +12,12 @@ from typing import TypeVar
 from procguard.env import HAS_STATE
 from procguard.errors import CheckpointError, UsageError
 from procguard.snapshots.storage.bucket import RETRY_S
+from procguard.system.logs import once_per_console
 
 T = TypeVar("T")
+
+_log = logging.getLogger(__name__)
+_log.addFilter(once_per_console)
 
 NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 _TEMPORARY = NO_SPACE | {
@@ -49,6 +54,7 @@ def use_directory(directory: object, function: Callable[[], T]) -> T:
     """
     deadline = time.monotonic() + RETRY_S
     pause_s = 0.05
+    has_warned = False
     while True:
         try:
             return function()
@@ -57,5 +63,8 @@ def use_directory(directory: object, function: Callable[[], T]) -> T:
             if not is_temporary or time.monotonic() > deadline:
                 kind = CheckpointError if is_temporary else UsageError
                 raise kind(f"cannot use checkpoint_dir {str(directory)!r}: {error}") from None
+            if not has_warned and not may_pass(error):
+                _log.warning("Cannot use checkpoint_dir %r, retrying: %s", str(directory), error)
+                has_warned = True
         pause_s = min(2 * pause_s, 1.0)
         time.sleep(pause_s)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import json
 import sys
 from contextlib import ExitStack
@@ -17,6 +18,7 @@ from procguard.report import store
 from procguard.report.facts import Saved
 from procguard.report.full_disk import hold_lock
 from procguard.report.totals import build_report
+from procguard.snapshots.dcp_files import new_archive
 from procguard.snapshots.storage.failures import use_directory
 from procguard.snapshots.storage.locations import storage_at
 from tests.harness.ports import reserve_ports
@@ -116,6 +118,15 @@ def test_status_finds_a_launcher_that_has_no_space_for_its_record(job):
         ).finish()
     assert json.loads(output)["launch"]["is_running"]
     assert not JobDirectory(str(job.directory)).is_running
+
+
+def test_an_archive_that_finds_no_space_leaves_nothing_for_its_finalizer(monkeypatch):
+    unraisable = []
+    monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
+    with open("/dev/full", "wb", buffering=0) as file, pytest.raises(OSError):
+        new_archive(file, b"")
+    gc.collect()
+    assert not [failure for failure in unraisable if "ZipFile" in f"{failure.object} {failure.err_msg}"]
 
 
 def test_any_error_may_pass_in_a_directory_that_the_launch_has_used(monkeypatch):

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader
 
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
+from procguard.adapters.torch.internals.loader_workers import protect_all_workers
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.one_world.epochs.loop import EpochLoop
 from procguard.adapters.torch.one_world.session import Session, checkpoint_options
@@ -116,6 +117,7 @@ class Checkpointer:
                 "snapshot_buffers": snapshot_buffers,
             }
         )
+        protect_all_workers()
         given = _unwrap_and_validate(model, optimizer, state, loader)
         declared = list(given.objects.values())
         # This only warns of objects that training changes, but that the script has not passed.

@@ -1,0 +1,79 @@
+"""Keeps ``DataLoader`` workers alive when a scheduler sends SIGTERM to every process of a node.
+
+The step that a preemption saves still needs its batches, and PyTorch raises as soon as any worker dies.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+from collections.abc import Callable
+from functools import cache, partial, wraps
+from multiprocessing import parent_process
+from typing import Any
+
+from torch.utils.data import dataloader
+
+POLL_S = 0.25
+
+
+@cache
+def protect_all_workers() -> None:
+    """From now on, start the workers of every loader with ``initialize_worker``."""
+    kind: Any = dataloader._MultiProcessingDataLoaderIter
+    original = kind.__init__
+
+    @wraps(original)
+    def start_workers(iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+        given = loader.worker_init_fn
+        vars(loader)["worker_init_fn"] = partial(initialize_worker, given)
+        try:
+            original(iterator, loader, *args, **kwargs)
+        finally:
+            vars(loader)["worker_init_fn"] = given
+
+    kind.__init__ = start_workers
+
+
+def initialize_worker(initialize: Callable[[int], None] | None, worker: int) -> None:
+    """Ignore SIGTERM unless it comes from the training process. Then call the script's ``initialize``."""
+    if (parent := parent_process()) is not None:
+        # Block SIGTERM, so that ``sigtimedwait`` can receive it along with the sender's PID.
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        threading.Thread(target=_await_parent, args=(parent.pid, os.getppid()), daemon=True).start()
+        _unblock_in_subprocesses()
+    if initialize is not None:
+        initialize(worker)
+
+
+def _unblock_in_subprocesses() -> None:
+    """A dataset may terminate a program that it has started, which would inherit the blocked signal."""
+    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, {signal.SIGTERM})
+    os.register_at_fork(after_in_child=unblock)
+    kind: Any = subprocess.Popen
+    original = kind.__init__
+
+    @wraps(original)
+    def start(*args: Any, **kwargs: Any) -> None:
+        mask = unblock()
+        try:
+            original(*args, **kwargs)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    kind.__init__ = start
+
+
+def _await_parent(pid: int, started_by: int) -> None:
+    """Exit this worker when the training process sends it SIGTERM.
+
+    Exit with the training process too, because the launcher would wait for an orphan before a restart.
+    """
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the main thread
+    while os.getppid() == started_by:
+        received = signal.sigtimedwait({signal.SIGTERM}, POLL_S)
+        if received is not None and received.si_pid == pid:
+            break
+    os._exit(0)
