@@ -94,7 +94,9 @@ def test_an_evaluation_leaves_the_training_stopped_and_a_rewind_sets_its_step(st
     assert (status.state, status.step, status.steps_at_risk) == ("stopped", 2, 0)
 
 
-@pytest.mark.parametrize(("launch_id", "exit_code"), [("", 200), ("uid", 0)])
+@pytest.mark.parametrize(
+    ("launch_id", "exit_code"), [pytest.param("", 200, marks=pytest.mark.release), ("uid", 0)]
+)
 def test_a_late_spare_leaves_the_job_finished_and_all_nodes_can_run_it_again(job, launch_id, exit_code):
     job.write("settings.py")
     port = reserve_ports()
