@@ -214,6 +214,8 @@ class TrainState:
         state = self._adapt_peer_state(state)
         try:
             for key, part in state["user"].items():
+                if key not in self._parts:
+                    raise KeyError(f"the peer has the state {key!r}. Register it on every replica")
                 self._parts[key].load(part)
             self.load_progress(state["procguard"])
             self.gradient_norms = state["procguard"].get("gradient_norms", [])

@@ -148,11 +148,19 @@ def test_a_bug_in_a_request_is_logged_and_the_worker_gets_an_error_instead_of_wa
     assert_bug_is_logged, node, caplog, monkeypatch
 ):
     with monkeypatch.context() as patch, closing(SnapshotClient(node.path)) as client:
-        patch.setattr(MirrorService, "end_session", bug)
+        patch.setattr(SnapshotStore, "slots_for", bug)
         with pytest.raises(ConnectionError):
             client.slots(node.directory, 1, lambda: None)
     assert_bug_is_logged(caplog)
     node.assert_snapshot_is_kept()
+
+
+def test_a_worker_gets_its_snapshot_despite_a_bug_in_the_mirrors(
+    assert_bug_is_logged, node, caplog, monkeypatch
+):
+    monkeypatch.setattr(MirrorService, "end_session", bug)
+    node.assert_snapshot_is_kept()
+    assert_bug_is_logged(caplog)
 
 
 def test_a_bug_in_one_write_does_not_prevent_later_ones(assert_bug_is_logged, node, caplog, monkeypatch):
