@@ -20,6 +20,7 @@ import threading
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
+from procguard.containment.parts import MIRRORS
 from procguard.snapshots.mirrors.service import MirrorService
 from procguard.snapshots.slots import RESUMES_MAX, SLOTS_PER_RANK, Slot, Snapshot, snapshots_in
 from procguard.snapshots.storage.locations import Location
@@ -197,7 +198,7 @@ class SnapshotStore:
                 for slot in self._slots.popitem()[1]:
                     slot.close()
             while self._mirrors:
-                self._mirrors.popitem()[1].close()
+                MIRRORS.call(self._mirrors.popitem()[1].close)
 
 
 def _sealed_at(slots: list[Slot]) -> dict[int, float]:
