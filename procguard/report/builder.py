@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from itertools import dropwhile
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -75,6 +76,7 @@ class RecordBuilder:
         self._step: int | None = None
         self._idle_s = 0.0
         """The longest idle time in the current step."""
+        self._has_left = False
 
     def receive(self, answer: FeedAnswer, at: float) -> None:
         """Apply the new events in a page of the lighthouse's feed.
@@ -98,6 +100,7 @@ class RecordBuilder:
         """
         self._is_renumbered |= has_former_spare and not attempt
         self.is_inherited = False
+        self._has_left = False
         self.record.stalled_s = 0.0
         if self.record.members:  # no failure or departure has ended the previous attempt
             self.add(FeedEvent(EventKind.DEPARTURE, text="restarted because the job's nodes changed"), at)
@@ -114,6 +117,8 @@ class RecordBuilder:
 
         The launcher polls, and so can miss steps. ``first_step`` is this attempt's first completed step.
         """
+        if self._has_left:  # the step that completes a handover must not count as the job's recovery
+            return
         if self._step is None:  # only now is it known where the workers have resumed
             resumed = (step if first_step is None else max(1, min(first_step, step))) - 1
             self.add(FeedEvent(EventKind.QUORUM, resumed, replicas=1), at)
@@ -148,6 +153,7 @@ class RecordBuilder:
             last_commit_at = self.record.accounted_at or at
             began_at = at if self.record.pause else last_commit_at
             self.add(described(EventKind.DEPARTURE, "", [host], "stopped on request"), began_at)
+            self._has_left = True
 
     def add(self, event: FeedEvent, at: float) -> None:
         """Add an event to this launcher's own feed."""
@@ -220,7 +226,7 @@ class RecordBuilder:
         is_first_of_spares = self._starts == 1 and self._first_attempt == 0
         if is_first_of_spares and stored.attempt != self.record.attempt:
             return list(self._entries)
-        return [entry for entry in self._entries if entry.at > stored.updated_at]
+        return list(dropwhile(lambda entry: not _is_new(entry, stored), self._entries))
 
     def inherit(self, stored: LaunchRecord, at: float) -> str:
         """On a spare, continue a record whose nodes are all gone, and add their loss as a failure.
@@ -236,6 +242,16 @@ class RecordBuilder:
         text = f"lost all nodes that were training: {join_names(hosts)}"
         self.add(described(EventKind.FAILURE, "", hosts, text)._replace(cause=EventCause.UNSEEN), at)
         return text
+
+
+def _is_new(entry: Entry, stored: LaunchRecord) -> bool:
+    """Return whether another node's record of a job without replicas ends before ``entry``."""
+    if entry.at > stored.updated_at:
+        return True
+    # A node that has left may make its last write after the next attempt has begun without it.
+    is_other_attempt = entry.event.kind is EventKind.JOIN and entry.event.text != stored.attempt
+    has_attempt_ended = bool(stored.spans) and not stored.members
+    return is_other_attempt and has_attempt_ended and entry.at > stored.spans[-1].began_at
 
 
 def _remaining_hosts(record: LaunchRecord) -> list[str]:

@@ -391,6 +391,20 @@ def test_without_replicas_a_spare_continues_the_record_of_the_node_that_it_repla
     assert (report.step, report.host_failures, report.steps_lost, report.lost_s) == (19, [("a", 1)], 2, 22)
 
 
+@pytest.mark.parametrize("written_at", [112, 132])
+def test_a_spare_continues_the_record_of_a_node_that_is_slow_to_exit(written_at):
+    first = attempt(RecordBuilder("1"), 0, range(1, 11), 100)
+    first.left("a", 110.5)
+    first.stepped(11, 111)
+    spare = attempt(RecordBuilder("2"), 1, range(12, 20), 130, "cb")
+    assert spare.merge(accounting.closed(first.record, "stopped", written_at))
+    spare.left("c", 140)
+    report = build_report("", [spare.record])
+    assert [incident.key for incident in spare.record.incidents] == ["0/0", "1/0"]
+    assert (report.step, report.failures, report.steps_lost) == (19, 0, 0)
+    assert spare.record.incidents[0].back_s == 131 - 110
+
+
 def test_a_job_that_is_stopped_on_all_nodes_loses_no_time_while_it_shuts_down():
     journal = attempt(RecordBuilder("1"), 0, range(1, 11), 100)
     journal.left("a", 115)

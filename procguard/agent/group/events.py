@@ -237,6 +237,12 @@ class EventReporter:
         if survivors == self._members.keys():  # so no lost node can have caused that failure
             self._interruption.is_cause_certain = True
 
+    def handing_over(self) -> None:
+        """Record this node's departure now, because a spare may read the record before this node exits."""
+        self.poll()
+        if self._console.recorder is not None:
+            self._console.recorder.left()
+
     def note_cancellation(self, event: RoundCanceled) -> None:
         """Remember why the round was canceled, and report a lost node.
 

@@ -320,6 +320,7 @@ class GroupLoop:
             if self._preemption.may_job_continue and not self._link.job_stopping.is_set():
                 has_job_stopped = False
                 self._console.has_handed_over = True
+                self._monitor.reporter.handing_over()
         is_interrupted = outcome.ending is OutcomeKind.SIGNALED and not has_job_stopped
         # With replicas, ``node.machine`` may restart an agent whose result is not final.
         has_final_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
@@ -640,6 +641,7 @@ class GroupLoop:
             return
         assert self._preemption is not None
         if isinstance(effect, messages.HandOver):
+            self._monitor.reporter.handing_over()
             self._calls.run(partial(self._preemption.hand_over, self._state.round))
         elif any(self._runner.snapshots.signaled_workers):
             self._calls.run(self._preemption.resolve_own_stop)
