@@ -46,14 +46,19 @@ def record(error: BaseException, part: str, loss: str) -> None:
     note = os.path.join(directory, key + NOTE_SUFFIX) if directory else os.devnull
     if directory and not _claim(note):
         return
+    path = ""
     try:
-        details = f"Please report it with {_write_details(error, part)} from {os.uname().nodename}"
+        path = _write_details(error, part)
+        details = f"Please report it with {path} from {os.uname().nodename}"
     except OSError as problem:
         details = f"Its traceback could not be saved ({problem.strerror}); set {DIRECTORY_VARIABLE}"
     reported[key] = f"{HEADLINE} ({summary}): {loss}. {details}."
     with suppress(OSError), open(note, "w", encoding="utf-8", errors="backslashreplace") as file:
         file.write(reported[key])
     _log.warning("%s", reported[key])
+    # This comes last, because it is slow, and a failing worker may be killed at any moment.
+    if path:
+        _append_versions(path)
 
 
 def record_if_internal(error: BaseException, part: str, loss: str) -> None:
@@ -149,10 +154,15 @@ def _write_details(error: BaseException, part: str) -> str:
     directory = os.environ.get(DIRECTORY_VARIABLE) or os.environ.get("TMPDIR") or "/tmp"
     os.makedirs(directory, exist_ok=True)
     path = os.path.abspath(os.path.join(directory, f"procguard-error-{os.urandom(6).hex()}.txt"))
-    text = "\n".join([f"{HEADLINE} in: {part}", *_versions(), *_tracebacks(error), ""])
+    text = "\n".join([f"{HEADLINE} in: {part}", *_tracebacks(error), ""])
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(text.encode(errors="backslashreplace"))
     return path
+
+
+def _append_versions(path: str) -> None:
+    with suppress(OSError), open(os.open(path, os.O_WRONLY | os.O_APPEND), "w", encoding="utf-8") as file:
+        print("", *_versions(), sep="\n", file=file)
 
 
 def _versions() -> Iterator[str]:

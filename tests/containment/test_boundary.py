@@ -128,6 +128,19 @@ def test_the_processes_of_a_node_print_a_common_error_once(tmp_path, monkeypatch
     assert len(internal_errors()) == 1
 
 
+def test_a_worker_that_is_killed_while_it_reads_the_versions_has_reported(
+    tmp_path, monkeypatch, internal_errors
+):
+    monkeypatch.setenv("PROCGUARD_LAUNCH_DIRECTORY", str(tmp_path))
+    monkeypatch.setattr(error_log, "_versions", sys.exit)
+    with pytest.raises(SystemExit):
+        error_log.record(KeyError("a bug"), "cleanup", "a cleanup has failed")
+    error_log.reported.clear()
+    assert "a cleanup has failed" in error_log.lines_by_part()["cleanup"]
+    (text,) = internal_errors()
+    assert "KeyError: a bug" in text
+
+
 def test_observers_are_disabled_by_name(monkeypatch):
     monkeypatch.setenv(boundary.DISABLE_VARIABLE, "warnings, status")
     check_disabled_names()
