@@ -128,11 +128,9 @@ class JoinRequests:
         if admitted in (Admission.RESUME, Admission.JOIN_GROUP):
             assert existing is not None
             member = existing
+            self._attach(member, peer, hello, now)
         else:
-            member = self._join(job, hello, now)
-        slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
-        self._update_slot(slot, hello, peer)
-        self._leases.grant(slot, now)
+            member = self._join_and_attach(job, peer, hello, now)
         # If the job has no other members, its ``min_replicas`` may be left over from an earlier run. In that
         # case, reset the value even if the Hello does not specify one.
         if hello.min_replicas or len(job.members) == 1:
@@ -141,6 +139,24 @@ class JoinRequests:
             self._restore_quorum(job, hello.claim.quorum, member, now)
         self._members.mark_changed(job.job_id)
         self._welcome(peer, hello, member)
+
+    def _attach(self, member: Member, peer: bytes, hello: Hello, now: float) -> None:
+        """Give the sender its slot in ``member``, and start its heartbeat timeout."""
+        slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
+        self._update_slot(slot, hello, peer)
+        self._leases.grant(slot, now)
+
+    def _join_and_attach(self, job: Job, peer: bytes, hello: Hello, now: float) -> Member:
+        try:
+            member = self._join(job, hello, now)
+            self._attach(member, peer, hello, now)
+        except Exception:
+            # A member without a heartbeat timeout would keep its ID, and its launchers waiting, forever.
+            if (incomplete := job.members.get(hello.replica_id)) and incomplete.live:
+                cause = Cause(CauseKind.CONNECTION_LOST, text="the lighthouse had an internal error")
+                self._members.end(incomplete, Trigger.LEASE_EXPIRED, cause, now)
+            raise
+        return member
 
     def _join(self, job: Job, hello: Hello, now: float) -> Member:
         """Create a member, carry over what is known of its process, and assign it to a launch."""

@@ -449,3 +449,14 @@ class TestEarlierIncarnations:
             scenario.advance(0.1)
             scenario.send(b"copycat", heartbeat._replace(token=b"copycat".ljust(16)))
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
+
+
+@pytest.mark.parametrize("function", ["members.Slot.__post_init__", "join_requests.Leases.grant"])
+def test_a_bug_during_a_join_leaves_no_member_that_never_times_out(function, monkeypatch):
+    scenario = Scenario()
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(f"procguard.lighthouse.{function}", lambda *_: 1 / 0)
+        scenario.join("a")
+    assert scenario.state("a") is MemberState.FAILED
+    scenario.join("a")
+    assert scenario.state("a") is MemberState.ALIVE
