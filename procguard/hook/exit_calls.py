@@ -10,7 +10,8 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import update_wrapper
-from typing import TYPE_CHECKING, Any
+from importlib import import_module
+from typing import Any
 
 EXIT_FUNCTIONS = ((sys, "exit"), (builtins, "exit"), (builtins, "quit"))
 """The functions that raise ``SystemExit``, by module and name."""
@@ -46,11 +47,8 @@ class ExitFunction:
                 self.requested_success = is_success(status)
             self._notify(self._name)
         except Exception as error:
-            if TYPE_CHECKING:
-                from procguard.containment import error_log
-            else:
-                from . import error_log
-
+            # This module of ``containment`` is found through the hook's ``__path__``.
+            error_log = import_module(".error_log", __package__)
             error_log.record_if_internal(error, "cleanup", "the script's exit was not recorded")
             raise
         finally:
