@@ -20,6 +20,7 @@ class Signaled(torch.utils.data.Dataset):
     def __getitem__(self, index):
         with subprocess.Popen(["sleep", "30"]) as program:
             program.terminate()
+        assert os.waitstatus_to_exitcode(os.system("kill $$")) == -signal.SIGTERM  # noqa: S605
         os.kill(os.getpid(), signal.SIGTERM)
         return program.returncode
 

@@ -9,17 +9,32 @@ import os
 import signal
 import subprocess
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial, wraps
 from multiprocessing import parent_process
 from typing import Any
 
 from torch.utils.data import dataloader
 
+from procguard.containment import error_log
+from procguard.containment.causes import must_propagate
+
 POLL_S = 0.25
 
 
+@contextmanager
+def _best_effort() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if must_propagate(error):
+            raise
+        error_log.record(error, "loaders", "a SIGTERM to a loader's workers may cost steps")
+
+
 @cache
+@_best_effort()
 def protect_all_workers() -> None:
     """From now on, start the workers of every loader with ``initialize_worker``."""
     kind: Any = dataloader._MultiProcessingDataLoaderIter
@@ -40,30 +55,37 @@ def protect_all_workers() -> None:
 def initialize_worker(initialize: Callable[[int], None] | None, worker: int) -> None:
     """Ignore SIGTERM unless it comes from the training process. Then call the script's ``initialize``."""
     if (parent := parent_process()) is not None:
-        # Block SIGTERM, so that ``sigtimedwait`` can receive it along with the sender's PID.
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-        threading.Thread(target=_await_parent, args=(parent.pid, os.getppid()), daemon=True).start()
-        _unblock_in_subprocesses()
+        with _best_effort(), ExitStack() as on_error:
+            # Block SIGTERM, so that ``sigtimedwait`` can receive it along with the sender's PID.
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+            on_error.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+            threading.Thread(target=_await_parent, args=(parent.pid, os.getppid()), daemon=True).start()
+            _unblock_in_subprocesses()
+            on_error.pop_all()
     if initialize is not None:
         initialize(worker)
 
 
 def _unblock_in_subprocesses() -> None:
     """A dataset may terminate a program that it has started, which would inherit the blocked signal."""
-    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, {signal.SIGTERM})
-    os.register_at_fork(after_in_child=unblock)
-    kind: Any = subprocess.Popen
-    original = kind.__init__
+    os.register_at_fork(after_in_child=partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, {signal.SIGTERM}))
+    # These run no fork handlers.
+    for owner, name in (
+        (subprocess.Popen, "__init__"),
+        (os, "system"),
+        (os, "posix_spawn"),
+        (os, "posix_spawnp"),
+    ):
+        setattr(owner, name, _sigterm_unblocked()(getattr(owner, name)))
 
-    @wraps(original)
-    def start(*args: Any, **kwargs: Any) -> None:
-        mask = unblock()
-        try:
-            original(*args, **kwargs)
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    kind.__init__ = start
+@contextmanager
+def _sigterm_unblocked() -> Iterator[None]:
+    mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _await_parent(pid: int, started_by: int) -> None:
