@@ -238,6 +238,8 @@ class Member:
     """
     health: MemberHealth = field(default_factory=MemberHealth)
     watchdog: Watchdog = field(init=False)
+    is_hung: bool = False
+    """Whether it has made a peer time out, and has had no progress since. See ``health.hangs.mark_hung``."""
     has_auto_timeout: bool = False  # whether the member's progress_timeout is "auto"
     request_expires_at: float = inf
     prior_requests: int = 0
@@ -315,6 +317,7 @@ class Member:
 
     def begin_request(self, participant: Participant, now: float) -> None:
         """Update ``longest_step_s`` when a new quorum request arrives."""
+        self.is_hung = False
         steps = max(1, participant.step - self.idle_start_step)
         self.longest_step_s = max(self.longest_step_s, (now - self.idle_since) / steps)
 
@@ -347,7 +350,7 @@ class Member:
         A quorum requires a majority of the live members, and overdue members are excluded from that count.
         """
         limit_s = max(join_timeout_s, OVERDUE_FACTOR * self.longest_step_s)
-        return self.request is None and now - self.idle_since > limit_s
+        return self.request is None and (self.is_hung or now - self.idle_since > limit_s)
 
 
 class Job:

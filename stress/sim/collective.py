@@ -33,8 +33,9 @@ RESULT_LOSS_PROBABILITY = 0.5
 class Gradient:
     """A reducible number. It is zero only if the replica contributes nothing."""
 
-    def __init__(self, value: int) -> None:
+    def __init__(self, value: int, dtype: str = "float32") -> None:
         self.value = value
+        self.dtype = dtype
         self.steps: set[int] = set()
         """The steps in which its summands were computed. Only the invariants read this."""
 
@@ -231,9 +232,10 @@ class SimGroup:
         communicator.operations = {
             nth: each for nth, each in communicator.operations.items() if each is not operation
         }
-        if len(operation.steps) > 1:
+        dtypes = {buffer.dtype for buffer, _ in operation.parts.values()}
+        if len(operation.steps) > 1 or len(dtypes) > 1:
             for _, work in tuple(operation.parts.values()):
-                error = CollectiveMismatch("collectives of different steps", work.quorum_id)
+                error = CollectiveMismatch("collectives of different steps or dtypes", work.quorum_id)
                 self.fabric.clock.after(COMPLETION_S, work.fail, error)
             return
         steps = {step for buffer, _ in operation.parts.values() for step in buffer.steps}

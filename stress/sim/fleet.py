@@ -21,7 +21,7 @@ from stress.sim.lighthouse import Disk, Lighthouse, WatchedCore
 from stress.sim.listening import numbering
 from stress.sim.member import KILLED, TERMINATED, Machine, TrainerProcess, World, key_of
 from stress.sim.network import DOWN, RETRANSMIT_FIRST_S, UP, Connection, Network, Path
-from stress.sim.schedule import OLDEST, UNANNOUNCED, Fault, Kind, Schedule
+from stress.sim.schedule import EDITED, OLDEST, UNANNOUNCED, Fault, Kind, Schedule
 
 SLICE_S = 0.5
 RESTART_S = 0.5
@@ -77,6 +77,10 @@ class Fleet:
             job_id: JobChecker(job_id, self.clock, settings, self.findings, limit_s, self.gray_state)
             for job_id in job_ids
         }
+        if schedule.only_hangs:
+            timeout_s = max(schedule.timeout_s, settings.join_timeout_s)
+            for checker in self.checkers.values():
+                checker.one_timeout.limit_s = timeout_s + 3 * schedule.step_s + slack_s
         seed = schedule.seed
         self.network = Network(self.clock, Random(f"network {seed}"))
         chance = Random(f"fabric {seed}")
@@ -106,6 +110,8 @@ class Fleet:
         self.commits = 0
         self._delays: dict[str, float] = {}
         """The restart delay of each member, by name."""
+        self._edited: set[str] = set()
+        """The members whose next start runs an edited script."""
         self._runs = 0
         self._random = Random(f"fleet {seed}")
         self._quiet_at = 0.0
@@ -283,7 +289,9 @@ class Fleet:
                 world, machine, name, self.schedule, random, self._ended, rank, f"run {self._runs}"
             )
             self.findings.line(f"{process.label}: starts")
+            process.is_edited = name in self._edited
             self.processes[key] = process
+        self._edited.discard(name)
 
     def _ended(self, process: TrainerProcess) -> None:
         self.findings.line(f"{process.label}: has exited")
@@ -355,6 +363,8 @@ class Fleet:
 
     def _end(self, fault: Fault, name: str, process: TrainerProcess) -> None:
         self._delays[name] = fault.length_s
+        if fault.mode == EDITED:
+            self._edited.add(name)
         if fault.kind is Kind.GONE:
             self.wanted.discard(name)
         if fault.kind is Kind.VANISH or fault.mode == "vanish":

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from procguard.client.step import abort as abort_rules
 from procguard.client.step import fence as fence_rules
-from procguard.errors import ProcGuardError
+from procguard.errors import ProcGuardError, UsageError
 from procguard.lighthouse import admission, join_requests, member_list, notices, timers
 from procguard.lighthouse.core import BEACON_INTERVAL_S, Core
 from procguard.lighthouse.events import BatchEnded, Effect, Event, Publish, SendMessage, TurnEnded
@@ -304,6 +304,36 @@ class NothingLost:
     def gave_up(self, process: TrainerProcess, error: ProcGuardError) -> None:
         if self._limit_s < inf:
             self._findings.report("nothing-lost", f"{process.label} raised: {error}")
+
+
+class OneTimeout:
+    """A hung replica keeps its peers from committing for one timeout at most.
+
+    This applies if the hang is the only fault, and the job can spare the replica. ``limit_s`` is then set.
+    """
+
+    def __init__(self, findings: Findings) -> None:
+        self._findings = findings
+        self.limit_s = inf
+        self._committed_at: float | None = None
+
+    def committed(self, now: float) -> None:
+        if self._committed_at is not None and now - self._committed_at > self.limit_s:
+            self._findings.report(
+                "one-timeout", f"no step was committed for {now - self._committed_at:.1f} s"
+            )
+        self._committed_at = now
+
+
+class HarmlessJoin:
+    """A replica that trains the job's script never gets the error that is meant for an edited one."""
+
+    def __init__(self, findings: Findings) -> None:
+        self._findings = findings
+
+    def raised(self, process: TrainerProcess, error: ProcGuardError) -> None:
+        if isinstance(error, UsageError) and process.commits and not process.is_edited:
+            self._findings.report("harmless-join", f"{process.label} is healthy, but raised: {error}")
 
 
 class FencedAborts:
@@ -742,6 +772,8 @@ class JobChecker:
         self.standing = Standing(findings, settings.standing_lease_s)
         self.nothing_lost = NothingLost(findings, step_limit_s)
         self._clock = clock
+        self.one_timeout = OneTimeout(findings)
+        self.harmless_join = HarmlessJoin(findings)
         self.one_membership = OneMembership(findings)
         self.right_members = RightMembers(findings, settings)
         self.one_quorum = OneQuorum(findings)
@@ -915,6 +947,7 @@ class JobChecker:
         named = QuorumId.of_packed(quorum_id)
         self.findings.line(f"{process.label}: commits step {step} in {named}")
         self.same_state.committed(process, step, quorum_id)
+        self.one_timeout.committed(self._clock.now)
         self.one_quorum.committed(process, named, self.one_membership.newest, self._clock.now)
 
     def diverged(self, process: TrainerProcess, divergence: Divergence) -> None:
@@ -923,6 +956,7 @@ class JobChecker:
     def raised(self, process: TrainerProcess, error: Exception) -> None:
         if isinstance(error, ProcGuardError):  # an expected error, meant for the user
             self.nothing_lost.gave_up(process, error)
+            self.harmless_join.raised(process, error)
         else:
             self.findings.report("no-bug", f"{process.label} raised {error!r}")
 

@@ -454,6 +454,8 @@ class TrainerProcess:
         self.hangs_until = 0.0
         self.shrinks_until = 0.0
         self.extra_collectives = 0
+        self.is_edited = False
+        """Whether it runs an edited script, whose collectives do not match those of its peers."""
         self.weights = self.number
         self.commits = 0
         self.last_commit_at = -1.0
@@ -660,7 +662,9 @@ class TrainerProcess:
                 replica.report_error(ValueError("corrupt sample"))
 
     def _reduce(self, replica: Replica) -> Gradient:
-        gradient = Gradient(_mixed(self.weights, replica.current_step()))
+        gradient = Gradient(
+            _mixed(self.weights, replica.current_step()), "float16" if self.is_edited else "float32"
+        )
         if replica.errored() is None and replica.is_participating():
             gradient.steps = {replica.state_dict()["step"]}
         work = replica.allreduce(gradient, "sum")

@@ -40,6 +40,8 @@ from stress.sim.schedule import (
     Fault,
     Kind,
     Schedule,
+    edited_restart,
+    long_hang,
     mass_crash,
     one_hangs,
     partitioned,
@@ -113,6 +115,17 @@ def _directory_is_copied() -> list[Violation]:
 
 def _one_hangs() -> list[Violation]:
     return run(one_hangs()).violations
+
+
+def _long_hang() -> list[Violation]:
+    """The join timeout outlasts the collective's, so a request of the hung replica would be in time."""
+    base = long_hang(2)
+    settings = base.settings._replace(join_timeout_s=1.25 * base.timeout_s)
+    return run(replace(base, settings=settings, check_state_every=0)).violations
+
+
+def _edited_restart() -> list[Violation]:
+    return run(edited_restart(3)).violations
 
 
 def _gray(gray_kind: GrayKind) -> list[Violation]:
@@ -261,6 +274,27 @@ def _rounds_of_cut_off() -> list[Violation]:
 
 
 MUTANTS = (
+    Mutant(
+        "a mismatch counts against every member",
+        "client.step.machine:StepMachine.finish",
+        "self.first_commit = current.quorum.quorum_id.packed",
+        "pass",
+        _edited_restart,
+    ),
+    Mutant(
+        "a hung trainer requests a quorum",
+        "client.step.driver:StepDriver._replace_standing_quorum",
+        "postpone=is_stalled",
+        "postpone=False",
+        _long_hang,
+    ),
+    Mutant(
+        "the join timeout follows the collective timeout",
+        "lighthouse.quorum.requests:QuorumRequests._statuses",
+        "is_hung=m.is_hung",
+        "is_hung=False",
+        _long_hang,
+    ),
     Mutant(
         "a round exceeds max_nodes",
         "lighthouse.recovery.nodes:place",
@@ -812,6 +846,8 @@ def run_mutant(name: str) -> Caught:
         scenarios = [
             _mass_crash,
             _one_hangs,
+            _long_hang,
+            _edited_restart,
             _partitioned,
             _extra_collective,
             _split_commit,

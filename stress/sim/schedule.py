@@ -57,6 +57,8 @@ ALONE, WITH_ITS_JOB = ("", "drain"), ("job", "drain job")
 UNANNOUNCED = "at the end of its loop"
 """Leaving without announcement, which costs groups of several ranks a step."""
 
+EDITED = "with an edited script"
+"""The mode of a crash whose first restart calls other collectives than its peers."""
 OLDEST = "the trainer's own"
 """The mode that blocks the trainer's own connection instead of a random one."""
 KILLED_WHEN = ("at once", "while sending", "before persisting", "after persisting")
@@ -165,6 +167,12 @@ class Schedule:
     def longest_lease_s(self) -> float:
         """The longest standing lease that any member may have."""
         return max(self.settings.standing_lease_s, self.next_lease_s or 0.0)
+
+    @property
+    def only_hangs(self) -> bool:
+        """Whether the only fault is one hang, of a member that the job can spare."""
+        can_spare = len(self.names) // self.jobs > self.min_replicas
+        return can_spare and self.gray is None and [fault.kind for fault in self.faults] == [Kind.HANG]
 
     def can_stand(self, name: str) -> bool:
         """Return whether a member can reuse a standing quorum."""
@@ -376,3 +384,21 @@ def one_hangs() -> Schedule:
     base = undisturbed(3)
     settings = base.settings._replace(join_timeout_s=15.0)
     return replace(base, faults=(Fault(6.0, Kind.HANG, base.names[:1], 5.5, 0.0, ""),), settings=settings)
+
+
+def long_hang(members: int, seed: int = 1) -> Schedule:
+    """Return a schedule in which one member hangs for four timeouts. The join timeout is as long as one."""
+    base = undisturbed(members, seed)
+    random = Random(f"hang {seed}")
+    hang = Fault(
+        random.uniform(6.0, 9.0), Kind.HANG, (random.choice(base.names),), 4 * base.timeout_s, 0.0, ""
+    )
+    return replace(base, faults=(hang,), settings=base.settings._replace(join_timeout_s=base.timeout_s))
+
+
+def edited_restart(members: int, seed: int = 1) -> Schedule:
+    """Return a schedule in which one member crashes, and restarts from an edited script."""
+    base = undisturbed(members, seed)
+    random = Random(f"edit {seed}")
+    crash = Fault(random.uniform(6.0, 9.0), Kind.CRASH, (random.choice(base.names),), 0.5, 0.0, EDITED)
+    return replace(base, faults=(crash,))

@@ -15,6 +15,7 @@ peer has at least that many more lines.
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -27,6 +28,8 @@ _ABSTAINS = b"\n" * 32 + b"\x03"
 _WANTS_REPEAT = b"\n" * 32 + b"\x04"
 _STATE_NOTES = b"\n" * 31 + b"\x05"  # starts a line, so its separator is the 32nd newline
 _STEP_CHECK_MARKER = b"\n"
+_FIRST_COMMIT = b"\n\x08"  # one of the state notes
+_FIRST_COMMIT_NOTE = re.compile(_FIRST_COMMIT + rb"([0-9a-f]{1,16})")
 
 
 class Description(NamedTuple):
@@ -83,6 +86,16 @@ def difference(first: Participant, second: Participant) -> str:
     return ""
 
 
+def size_difference(first: Participant, second: Participant) -> str:
+    """Describe a mismatch between two replicas' numbers of ranks, or return ""."""
+    if len(first.ranks) == len(second.ranks):
+        return ""
+    return (
+        f"replica {first.replica_id} has {len(first.ranks)} ranks, replica {second.replica_id} has "
+        f"{len(second.ranks)}: give all replica groups the same WORLD_SIZE"
+    )
+
+
 def abstains(participant: Participant) -> bool:
     """Return ``Description.abstains`` without decoding the other fields."""
     return _ABSTAINS in participant.data
@@ -99,21 +112,36 @@ def all_check_steps(quorum: Quorum) -> bool:
     return all(Description.from_participant(participant).checks_steps for participant in quorum.participants)
 
 
-def state_notes(every: int | None, *, is_outvoted: bool = False, has_checksum: bool = False) -> list[str]:
-    """Return the lines about state comparisons, which go at the end of ``Description.lines``.
+def state_notes(
+    every: int | None,
+    *,
+    is_outvoted: bool = False,
+    has_checksum: bool = False,
+    first_commit: int | None = None,
+) -> list[str]:
+    """Return the lines about this replica's state, which go at the end of ``Description.lines``.
 
     Args:
         every: the number of steps between periodic comparisons. None if the backend cannot compare checksums.
         is_outvoted: whether this replica's state is known to differ from the majority's.
         has_checksum: whether the request reports a state checksum.
+        first_commit: the ID of the quorum in which this process first committed a step, or 0.
     """
     notes = b"" if every is None else b"%d" % every
+    if first_commit is not None:
+        notes += b"%b%x" % (_FIRST_COMMIT, first_commit)
     if is_outvoted:
         notes += OUTVOTED_MARKER
     if every is not None or has_checksum:
         # This announces support for the stronger of two checksums. See ``wire.divergence``.
         notes += WEIGHTED_MARKER
     return [(_STATE_NOTES + notes).decode()] if notes else []
+
+
+def first_commit_of(participant: Participant) -> int | None:
+    """Return the ``first_commit`` of a member's ``state_notes``, or None for an earlier release."""
+    found = _FIRST_COMMIT_NOTE.search(participant.data)
+    return int(found[1], 16) if found else None
 
 
 def all_compare(quorum: Quorum) -> bool:

@@ -325,9 +325,15 @@ class StepDriver:
         return self._committed_step()
 
     def _replace_standing_quorum(self) -> bool:
-        """Request a new quorum in place of the standing quorum. Return False if the step already used it."""
+        """Request a new quorum in place of the standing quorum. Return whether a request was sent."""
         current = self._round
-        return current is not None and current.replace_quorum(self._request)
+        if current is None:
+            return False
+        # A request for a hung training loop would make the peers wait for it in a second collective. The
+        # loop sends the request itself if it continues.
+        is_stalled = self._machine.is_stalled(self._recorder.idle_s(self._clock()))
+        is_replaced = current.replace_quorum(self._request, postpone=is_stalled)
+        return is_replaced and not is_stalled
 
     def report_error(self, error: Exception) -> None:
         """Prevent this step from committing, and abort its collectives. Thread-safe.

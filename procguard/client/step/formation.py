@@ -35,6 +35,7 @@ from procguard.client.step.description import (
     all_compare,
     difference,
     quorum_secret,
+    size_difference,
     state_notes,
 )
 from procguard.client.step.direct_comparison import DirectComparison
@@ -43,6 +44,7 @@ from procguard.client.step.machine import Round, StepMachine
 from procguard.client.step.process_group import ProcessGroup
 from procguard.client.step.recorder import StepRecorder, classify_error
 from procguard.client.step.restart import check_restart
+from procguard.client.step.seniority import Seniority
 from procguard.client.step.state_exchange import StateExchange
 from procguard.client.step.train_state import Phases, TrainState
 from procguard.errors import (
@@ -279,9 +281,16 @@ class Formation:
         Set ``abstains`` if this replica will contribute no gradients to the step.
         """
         every = self._check_state_every if self._pg.compares_checksums else None
+        can_disagree = lines or self._pg.checks_steps or self._machine.is_grouped
+        first_commit = self._machine.first_commit if can_disagree else None
         lines = [
             *lines,
-            *state_notes(every, is_outvoted=self._machine.is_outvoted, has_checksum=has_checksum),
+            *state_notes(
+                every,
+                is_outvoted=self._machine.is_outvoted,
+                has_checksum=has_checksum,
+                first_commit=first_commit,
+            ),
         ]
         return Description(lines, self._pg.checks_steps, self._nonce, abstains, wants_repeat).encode()
 
@@ -325,17 +334,22 @@ class Formation:
         return _Connection.READY
 
     def _descriptions_match(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
-        """Return whether all replicas have the same model, data and settings.
+        """Return whether all replicas have the same size, model, data and settings.
 
-        Raises ``UsageError`` if this replica is the one that differs from the up-to-date replicas. If a peer
+        Raises ``UsageError`` if this replica is the one that differs from the job. If a peer
         differs, the step is discarded, because a collective with mismatched sizes can crash Gloo.
         """
-        reference = quorum.participants[plan.up_to_date[0]]
+        seniority = Seniority(quorum, plan)
+        reference = seniority.reference
         ours = quorum.participants[plan.replica_rank]
+        # Before any training, no size is the job's.
+        for other in [reference] if seniority.has_trained_member else quorum.participants:
+            if found := size_difference(other, ours):
+                raise UsageError(found)
         if found := difference(ours, reference):
             raise UsageError(f"{found}; start all replicas with the same model, data and settings")
         for participant in quorum.participants:
-            if found := difference(participant, reference):
+            if found := size_difference(participant, reference) or difference(participant, reference):
                 current.fail(CollectiveError(found, quorum.quorum_id.packed))
                 return False
         return True

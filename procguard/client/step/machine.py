@@ -31,11 +31,13 @@ from typing import Any, NamedTuple
 
 from procguard.client.step.description import abstains
 from procguard.client.step.heal_plan import RecoveryPlan, recovery_plan
+from procguard.client.step.seniority import Seniority
 from procguard.client.step.stop import StopAgreement
 from procguard.client.step.work import AwaitedFuture
 from procguard.env import OnNonfinite
 from procguard.errors import (
     CollectiveAborted,
+    CollectiveError,
     CollectiveMismatch,
     ProcGuardError,
     QuorumAbandoned,
@@ -46,6 +48,8 @@ from procguard.wire.messages import STOP_DEADLINE_S, Notice, Participant, Quorum
 
 MISMATCHES_MAX = 3
 """``UsageError`` is raised after this many steps with mismatched collectives and no commit in between."""
+STALLED_TIMEOUT_FRACTION = 0.75
+"""A step is stalled once it exceeds its usual time by this fraction of the timeout, without any progress."""
 FAILED_LOADS_MAX = 3
 """After this many consecutive failures of the user's ``load_state_dict``, its error is raised."""
 
@@ -158,6 +162,7 @@ class Round:
     error: Exception | None = None
     """The first error of this step, which prevents its commit."""
     concluded: bool = False
+    _postponed_request: Callable[[Round], Future[None]] | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
 
     @property
@@ -174,6 +179,27 @@ class Round:
         """Whether user code raised before this replica had healed. Its stale state may be the cause."""
         return self.behind and self.error is not None and not isinstance(self.error, ProcGuardError)
 
+    @property
+    def seniority(self) -> Seniority | None:
+        return Seniority(self.quorum, self.plan) if self.quorum and self.plan else None
+
+    @property
+    def has_own_mismatch(self) -> bool:
+        """Whether the collectives did not match, and no member that began later has to answer for it."""
+        if not isinstance(self.error, CollectiveMismatch):
+            return False
+        seniority = self.seniority
+        return seniority is None or not seniority.has_junior
+
+    @property
+    def failed_because_of_junior(self) -> bool:
+        """Whether a collective has failed, and a member that began later has to answer for it."""
+        if not isinstance(self.error, CollectiveError) or (seniority := self.seniority) is None:
+            return False
+        if isinstance(self.error, CollectiveMismatch):
+            return seniority.has_junior
+        return seniority.has_joining_peer
+
     def fail(self, error: Exception) -> bool:
         """Record an error. Returns False if the round has already failed or concluded."""
         with self._lock:
@@ -186,10 +212,16 @@ class Round:
         """Prevent ``replace_quorum`` from replacing this round's quorum, and return the ``formed`` future."""
         with self._lock:
             self.in_use = True
+            if self._postponed_request is not None and not self.concluded:
+                self.formed = self._postponed_request(self)
+                self._postponed_request = None
             return self.formed
 
-    def replace_quorum(self, request: Callable[[Round], Future[None]]) -> bool:
-        """Request a new quorum instead of the standing one. Return False if it is too late to switch."""
+    def replace_quorum(self, request: Callable[[Round], Future[None]], *, postpone: bool = False) -> bool:
+        """Request a new quorum instead of the standing one. Return False if it is too late to switch.
+
+        With ``postpone``, the request is left to ``pin_quorum``.
+        """
         with self._lock:
             if not self.standing or self.in_use or self.concluded or self.error is not None:
                 return False
@@ -198,7 +230,10 @@ class Round:
             self.quorum = None
             self.plan = None
             self.contributors = None
-            self.formed = request(self)
+            if postpone:
+                self._postponed_request = request
+            else:
+                self.formed = request(self)
             return True
 
     def conclude(self) -> Exception | None:
@@ -225,12 +260,15 @@ class StepMachine:
         self.is_grouped = group_size > 1
         self._replica_id = replica_id
         self._group_rank = group_rank
-        self._group_size = group_size
         self.round: Round | None = None
         """The current or most recent round."""
         self.steps_begun = 0
         self.stop = StopAgreement(replica_id)
+        self.first_commit = 0
+        """The ID of the quorum in which this process first committed a step, or 0. See ``seniority``."""
         self._mismatches = 0
+        self._excused_failures = 0
+        """The failed steps since the last commit that do not count toward ``max_retries``."""
         self._failed_loads = 0
         self._requires_blocking_heal = False
         self._has_new_state = False
@@ -350,13 +388,6 @@ class StepMachine:
         if self._last_adopted is not None and is_same_standing_quorum(quorum, self._last_adopted.quorum):
             return self._last_adopted.plan  # do not replan: a reused quorum's step numbers are stale
         me = self._replica_id
-        size = self._group_size
-        for participant in quorum.participants:
-            if len(participant.ranks) != size:
-                raise UsageError(
-                    f"replica {participant.replica_id} has {len(participant.ranks)} ranks, replica {me} has "
-                    f"{size}: give all replica groups the same WORLD_SIZE"
-                )
         # The initial state sync is a heal, so it is skipped if ``allow_heal`` is False.
         init_sync = self.options.init_sync and current.terms.allow_heal
         plan = recovery_plan(quorum, me, self._group_rank, init_sync)
@@ -507,7 +538,12 @@ class StepMachine:
         )
         if commits:
             self._mismatches = 0
-        elif isinstance(current.error, CollectiveMismatch):
+            self._excused_failures = 0
+            if not self.first_commit and current.quorum is not None:
+                self.first_commit = current.quorum.quorum_id.packed
+        elif current.failed_because_of_junior:
+            self._excused_failures += 1
+        elif current.has_own_mismatch:
             self._mismatches += 1
 
     @property
@@ -523,14 +559,21 @@ class StepMachine:
             self._mismatches = 0
             raise UsageError(f"the replicas repeatedly called different collectives: {current.error}")
         allowed = self.options.max_retries
-        counted_failures = failures - 1 if self._was_deferred else failures
+        counted_failures = failures - self._excused_failures
+        if self._was_deferred:
+            counted_failures -= 1
         if allowed is not None and counted_failures > allowed:
             raise ProcGuardError(
                 f"{failures} steps in a row did not commit, more than max_retries={allowed} allows; the last "
                 f"error was: {current.error}"
             )
 
-    # --- stop, on the failure-handling thread -------------------------------------------------------
+    # --- blocked steps, on the failure-handling thread ----------------------------------------------
+
+    def is_stalled(self, idle_s: float) -> bool:
+        """Whether a step that has made no progress for ``idle_s`` may have made its peers time out."""
+        timeout_s = self.options.timeout.total_seconds()
+        return idle_s >= min(self._step_times_s) + STALLED_TIMEOUT_FRACTION * timeout_s
 
     def should_abandon(self, current: Round, waited_s: float) -> bool:
         """Whether to fail a round that has been blocked for ``waited_s``, so that this replica can stop.

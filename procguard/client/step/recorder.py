@@ -79,6 +79,10 @@ class StepRecorder:
         self._phase = phase
         self._phase_began_at = now
 
+    def idle_s(self, now: float) -> float:
+        """Return how long this rank has computed without reporting progress. 0 in a wait or a pause."""
+        return now - self._phase_began_at if self._phase is Phase.COMPUTE else 0.0
+
     def fail(self, failure: Failure, error: Exception, silent_peers: Sequence[str] = ()) -> None:
         """Record an error of the current step. Thread-safe.
 

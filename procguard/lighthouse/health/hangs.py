@@ -1,4 +1,6 @@
-"""Implements ``progress_timeout="auto"``: evicts a replica (*member*) that keeps its peers waiting too long.
+"""Finds a replica (*member*) that keeps its peers waiting too long.
+
+``mark_hung`` only lets a quorum form without it. ``evict_hung`` implements ``progress_timeout="auto"``:
 
 Replica A hangs in its data loader, and B waits for it in the all-reduce. Each has a watchdog, which shows
 that A is *idle* and B is *waiting*. Once B has waited for a limit that follows the job's pace, at least 15 s,
@@ -19,11 +21,31 @@ from procguard.lighthouse.members import Job, Member, Trigger
 from procguard.lighthouse.outcome.launch import oldest_up_to_date_step
 from procguard.system.progress import WARMUP_STEPS, Signal
 from procguard.system.text import format_duration
-from procguard.wire.messages import Cause, CauseKind, Phase
+from procguard.wire.messages import Cause, CauseKind, Failure, Phase
 from procguard.wire.snapshot_messages import MemberState
 
 HANG_TIMEOUT_S_MIN = 15.0
 """This module evicts no member before it has been idle for this long."""
+
+
+def mark_hung(live: Sequence[Member], join_timeout_s: float, now: float) -> None:
+    """Update ``is_hung``, so that a peer's wait in a collective counts toward the join timeout.
+
+    A member that reports progress, has declared a pause, or is ahead of the waiting peers is not marked.
+    """
+    step_of_waiters = -1
+    for peer in live:
+        report = peer.health.report
+        if peer.request and report and report.failure is Failure.TIMEOUT:
+            waited_s = report.waited_s + now - peer.health.asked_at
+            if waited_s >= join_timeout_s:
+                step_of_waiters = max(step_of_waiters, peer.step)
+    for member in live:
+        is_absent = member.request is None and member.state is MemberState.ALIVE
+        if not is_absent or member.watchdog.idle_s(now) < join_timeout_s:
+            member.is_hung = False
+        elif member.newest_step <= step_of_waiters:
+            member.is_hung = True
 
 
 def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now: float) -> None:

@@ -27,6 +27,7 @@ import logging
 from collections.abc import Sequence
 
 from procguard.lighthouse.events import Outbox, SendMessage
+from procguard.lighthouse.health.hangs import mark_hung
 from procguard.lighthouse.health.monitor import Deferral, HealthMonitor
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.incidents.feed_events import add_divergence
@@ -376,6 +377,7 @@ class QuorumRequests:
             live = [member for member in live if not member.is_leaving]
         for member in live:
             member.update_idle_time(now)
+        mark_hung(live, join_timeout_s, now)
         return [
             MemberStatus(
                 m.replica_id,
@@ -383,6 +385,7 @@ class QuorumRequests:
                 suspect=m.state is MemberState.SUSPECT,
                 request=m.request,
                 counts_toward_majority=m.has_requested and not m.overdue(now, join_timeout_s),
+                is_hung=m.is_hung,
             )
             for m in live
         ]

@@ -27,6 +27,8 @@ class MemberStatus(Struct, frozen=True):
     request: Participant | None
     counts_toward_majority: bool
     """False if the member has never requested a quorum, or has been idle for too long."""
+    is_hung: bool = False
+    """Whether its peers have already waited for it for the join timeout, beginning in a collective."""
 
 
 class Conditions(Struct, frozen=True):
@@ -98,7 +100,8 @@ def decide(
     # The replicas with the training state may not have reconnected yet.
     if not incumbents and conditions.settling:
         return Waiting(Reason.SETTLING, 0, 1)
-    if conditions.join_timeout_expired:
+    are_absent_hung = absent and set(absent) <= {m.replica_id for m in incumbents if m.is_hung}
+    if conditions.join_timeout_expired or are_absent_hung:
         return _formed(candidates, absent)
     if absent:
         return _waiting_for(Reason.PREVIOUS_MEMBERS_MISSING, len(incumbents), absent)

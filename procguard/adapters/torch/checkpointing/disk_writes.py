@@ -48,6 +48,7 @@ class DiskWrites:
         self._link = link
         self.status = DiskStatus(directory, STALL_S)
         self._write: Write | None = None
+        self._extra_write: Write | None = None
         self._is_failing = False
         self._last_step: int | None = None
 
@@ -85,7 +86,8 @@ class DiskWrites:
 
     def begin_extra(self, part: Part, read: ReadChunk) -> None:
         """Start a write from another thread, for example while a lost lighthouse blocks training."""
-        Write(self._directory, part.step, self._keep).start(lambda write: write.write(part, read))
+        self._extra_write = Write(self._directory, part.step, self._keep)
+        self._extra_write.start(lambda write: write.write(part, read))
 
     def is_writing(self, on_failure: Callable[[], None]) -> bool:
         """Return whether a write is in progress, and report a change of its status to the launcher.
@@ -157,21 +159,29 @@ class DiskWrites:
             )
         return write.is_published
 
-    def retract(self, replica: str) -> None:
-        """Set aside the checkpoint of this rank's last tracked write.
+    def retract(self, replica: str, after_step: int = 0) -> None:
+        """Set aside the checkpoints that ``replica`` has written of the steps after ``after_step``.
 
         Call this if the replica's weights have diverged from its peers', so that no resume loads them.
         """
-        if self._last_step is None:
-            return
-        if self._write is not None:
-            self._write.wait(STALL_S)
-        retraction = Write(self._directory, self._last_step, self._keep)
+        for running in (self._write, self._extra_write):
+            if running is not None and running.is_running:
+                running.cancel("this replica has diverged")
+                running.wait(STALL_S)
+        retraction = Write(self._directory, self._last_step or 0, self._keep)
+
+        def set_aside(step: int) -> None:
+            retraction.step = step
+            with suppress(Damaged):  # another rank was first
+                self._directory.mark_diverged(step, replica)
 
         def retract(write: Write) -> None:
-            write.await_others(OTHER_WRITER_TIMEOUT_S)
-            with suppress(Damaged):  # another rank was first
-                self._directory.mark_diverged(write.step, replica)
+            if write.step > after_step:
+                write.await_others(OTHER_WRITER_TIMEOUT_S)  # the other ranks may still publish it
+                set_aside(write.step)
+            for step in self._directory.steps():
+                if step > after_step:
+                    set_aside(step)
 
         retraction.start(retract)
         retraction.wait(STALL_S)

@@ -434,10 +434,9 @@ class Snapshotter:
         self.wait()
         self._pool.clear_all()
 
-    def retract_checkpoint(self) -> None:
-        """Set aside a diverged replica's last checkpoint, which a resume would prefer to peers' snapshots."""
-        if self.outlives_process:
-            self._writes.retract(self._replica)
+    def retract_checkpoint(self, after_step: int = 0) -> None:
+        """Set aside a diverged replica's checkpoints since ``after_step``, which a resume would choose."""
+        self._writes.retract(self._replica, after_step)
 
     @property
     def outlives_process(self) -> bool:

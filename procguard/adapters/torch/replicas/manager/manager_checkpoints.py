@@ -10,7 +10,7 @@ calls:
 
 Besides the regular checkpoints, one is written in three cases that put the state at risk: a failure has left
 this replica with the only copy, the lighthouse is unreachable, or no quorum forms after a peer's exit.
-``finish`` writes the last one.
+``finish`` writes the last one, or ``save_intact_state`` if a healthy replica cannot continue.
 """
 
 from __future__ import annotations
@@ -36,9 +36,10 @@ from procguard.client.options import ManagerOptions
 from procguard.client.progress import set_hang_timeout
 from procguard.client.script_exit import script_exit
 from procguard.env import TrainerSettings
+from procguard.errors import ProcGuardError
 from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.outlier_runs import OutlierRuns
-from procguard.wire.messages import Incarnation, LeaveReason
+from procguard.wire.messages import Divergence, Incarnation, LeaveReason
 
 LIGHTHOUSE_POLL_INTERVAL_S = 1.0
 BLOCKED_POLLS = 3
@@ -66,6 +67,7 @@ class ManagerCheckpoints:
 
     Attributes:
         is_open: False after the final checkpoint.
+        before_failed_exit: called before a failed script's checkpoints are closed.
     """
 
     def __init__(
@@ -82,6 +84,7 @@ class ManagerCheckpoints:
         self._awaits_quorum = awaits_quorum
         self.state = state
         self.is_open = True
+        self.before_failed_exit: Callable[[], None] = lambda: None
         self._pid = os.getpid()
         self._savable = _Savable.LIVE_STATE
         self._is_writer = True
@@ -109,6 +112,9 @@ class ManagerCheckpoints:
                 exits_on_restart=manager.stops_on_sigterm,
             )
             self.snapshots.resume(state.read_saved, state.load)
+        self._verified_step = state.step
+        """The last step whose state is above suspicion: the resumed one, or one that matched the peers'."""
+        self._last_divergence: Divergence | None = None
         self.outliers = OutlierRuns(self.snapshots.directory.storage)
         self._step_before_restart = 0 if is_only_replica or joined.group_rank else self.snapshots.reached_step
         """The step that this replica had reached, or 0. The first commit shows if a peer still had it."""
@@ -203,11 +209,40 @@ class ManagerCheckpoints:
             self._last_peers = set()
             self.snapshots.request_checkpoint()
 
+    def on_states_compared(self, divergence: Divergence | None, last_writer: str | None) -> None:
+        """Act on a comparison of the replicas' states, before any heal. None means that they match."""
+        if divergence is None:
+            self._verified_step = self.state.step
+        elif divergence != self._last_divergence and len(divergence.majority) > len(divergence.odd):
+            self._last_divergence = divergence
+            if self._manager.replica_id() in divergence.majority:
+                self._verified_step = self.state.step
+            elif self._manager.replica_id() in divergence.odd and self._savable is not _Savable.WITHHELD:
+                self.discard_state()
+            if last_writer in divergence.odd:
+                self.snapshots.request_checkpoint()  # replaces those that are set aside
+
+    def save_intact_state(self) -> None:
+        """Write the last committed step, which may be the only copy, because this replica cannot continue.
+
+        The caller must have undone any step in progress. ``procguard-run`` writes its snapshots itself.
+        """
+        if self._savable is not _Savable.LIVE_STATE or self.snapshots.outlives_process:
+            return
+        step = self.state.step
+        if not self._membership.group_rank:
+            _log.warning("This replica cannot continue; saving step %d", step)
+        try:
+            with self._manager.pause_progress("checkpoint"):
+                self.snapshots.finish(step, has_failed=False, wait_for_ranks=False, is_writer=self._is_writer)
+        except ProcGuardError as error:  # must not hide the error that ends the training
+            _log.error("Step %d was not saved: %s", step, error)
+
     def discard_state(self) -> None:
-        """Keep a state that ``verify_final_weights`` has found to diverge from being saved or resumed."""
+        """Keep a state that has diverged from being saved or resumed."""
         self._savable = _Savable.WITHHELD
         self.snapshots.discard()
-        self.snapshots.retract_checkpoint()
+        self.snapshots.retract_checkpoint(self._verified_step)
 
     def finish(self, *, has_failed: bool = False, waits: bool = True, is_complete: bool = False) -> None:
         """Write the final checkpoint, once.
@@ -217,6 +252,8 @@ class ManagerCheckpoints:
         """
         if not self.is_open:
             return
+        if has_failed and not self.ctrl_c.is_urgent:
+            self.before_failed_exit()
         self.is_open = False
         # With None, only an existing snapshot is written.
         step = self.state.step if self._savable is _Savable.LIVE_STATE else None
@@ -279,8 +316,12 @@ class ManagerCheckpoints:
             self._blocked_polls += 1
             if self._blocked_polls == BLOCKED_POLLS:
                 why = "the lighthouse is unreachable" if is_unreachable else "no quorum has formed"
-                has_snapshots = self.snapshots.outlives_process and self._savable is not _Savable.WITHHELD
-                action = "saving the newest snapshot" if has_snapshots else "there is no snapshot to save"
+                if self._savable is not _Savable.WITHHELD and self.snapshots.outlives_process:
+                    action = "saving the newest snapshot"
+                elif self._savable is _Savable.LIVE_STATE:
+                    action = "that step is saved on SIGTERM, or when quorum_timeout expires"
+                else:
+                    action = "there is no snapshot to save"
                 if not self._membership.group_rank:
                     _log.warning("Training is not advancing from step %d, and %s; %s", step, why, action)
                 self.snapshots.set_blocked(True)

@@ -64,11 +64,12 @@ from procguard.client.step.train_state import StateFns
 from procguard.client.uncaught import install_exit_hook
 from procguard.client.writer_election import WriterElection
 from procguard.env import TrainerSettings
-from procguard.errors import ProcGuardError, UsageError
+from procguard.errors import CollectiveError, LighthouseUnreachable, ProcGuardError, QuorumTimeout, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.keeper import announce_directory
 from procguard.snapshots.options import STOP_SIGNALS, CheckpointOptions
 from procguard.transport.zmq.keys import MemberKeys
+from procguard.wire.divergence import DIVERGED
 from procguard.wire.messages import LeaveReason, Notice, StopScope
 
 MAX_RETRIES_WITHOUT_LIGHTHOUSE = 100
@@ -102,6 +103,7 @@ class TrainingManager(Manager):
         self.settings = ScriptSettings()
         self._is_main_after_shutdown = False
         self._last_committed: Round | None = None
+        self._secured_round: Round | None = None
         if self._checkpoint_options is not None:
             announce_directory(self._checkpoint_options.checkpoint_dir)
             arguments.setdefault("stop_signals", STOP_SIGNALS)
@@ -313,7 +315,13 @@ class TrainingManager(Manager):
         if self._verifier is not None:
             current = self._round if self._last_committed and not self.should_stop() else None
             discard = self._saving.discard_state if self._saving else lambda: None
-            self._verifier.verify_final_weights(current, partial(self._all_reduce, "max", timeout), discard)
+            try:
+                self._verifier.verify_final_weights(
+                    current, partial(self._all_reduce, "max", timeout), discard
+                )
+            except ProcGuardError:
+                self._secure_state()
+                raise
 
     def start_gradient_checks(self, model: nn.Module, outliers: bool | None, audit_every: int | None) -> None:
         """Apply ``check_outliers`` and ``audit_every``. ``prepare`` calls this once the model is wrapped.
@@ -382,6 +390,8 @@ class TrainingManager(Manager):
         self._checkpoints = ManagerCheckpoints(
             self, self._membership, self._joined_with, self._checkpoint_options, state, self._awaits_quorum
         )
+        # An asynchronous quorum can also fail in the backward pass, where the state cannot be read.
+        self._checkpoints.before_failed_exit = self._secure_state
         self._state_replaced()
 
     @property
@@ -391,6 +401,25 @@ class TrainingManager(Manager):
 
     def _awaits_quorum(self) -> bool:
         return (current := self._round) is not None and not current.formed.done()
+
+    def _secure_state(self) -> None:
+        """After an error that ends the training, save an intact state, and retract a diverged one."""
+        current = self._round
+        if self._saving is None or current is None or current is self._secured_round:
+            return
+        is_intact = self._verifier.is_state_intact if self._verifier else None
+        if is_intact is False:
+            self._secured_round = current
+            self._saving.discard_state()
+        # ``distrust_state`` clears ``committed_in``.
+        elif (
+            (is_intact or _has_failed_for_lack_of_peers(current))
+            and self._last_committed
+            and self._state.progress.committed_in
+        ):
+            self._secured_round = current
+            self._driver.on_training_ended()
+            self._saving.save_intact_state()
 
     def checkpoint_status(self) -> CheckpointStatus | None:
         """Return the status of snapshots and checkpoints, or None if there is no ``checkpoint_dir``."""
@@ -444,7 +473,11 @@ class TrainingManager(Manager):
         self._driver.before_step()
         if self._saving:
             self._saving.before_step()
-        super().start_quorum(allow_heal, shrink_only, timeout)
+        try:
+            super().start_quorum(allow_heal, shrink_only, timeout)
+        except ProcGuardError:
+            self._secure_state()
+            raise
         if self._checker is not None and self._round is not None:
             # The quorum request above has carried this flag to the peers.
             self._wants_repeat = False
@@ -457,7 +490,11 @@ class TrainingManager(Manager):
         if self._saving:
             self._saving.before_commit()
         self._driver.before_commit()
-        commits = super().should_commit(timeout)
+        try:
+            commits = super().should_commit(timeout)
+        except ProcGuardError:
+            self._secure_state()
+            raise
         if commits:
             self._last_committed = self._round
         else:
@@ -558,6 +595,15 @@ class TrainingManager(Manager):
 
     def _load(self, current: Round) -> None:
         """Load the state that a peer has sent in this round, if any."""
+        if (
+            self._saving
+            and current.state_sum not in (None, DIVERGED)
+            and current.plan
+            and not current.has_healed
+        ):
+            last = self._last_committed
+            last_writer = self._members_of(last)[0].replica_id if last else None
+            self._saving.on_states_compared(current.plan.divergence, last_writer)
         if self._checkpoints and current.state is not None:
             self._checkpoints.before_heal()
         if self._verifier is not None:
@@ -570,3 +616,11 @@ class TrainingManager(Manager):
             self._checkpoints.before_heal()
         self.resumed = None
         super()._load_early(state)
+
+
+def _has_failed_for_lack_of_peers(current: Round) -> bool:
+    """Return whether a round's quorum or collectives have failed, which says nothing against the state."""
+    request_error = current.formed.exception() if current.formed.done() else None
+    if request_error is not None:
+        return isinstance(request_error, (QuorumTimeout, LighthouseUnreachable))
+    return isinstance(current.error, CollectiveError)

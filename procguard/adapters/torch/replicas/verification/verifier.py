@@ -75,6 +75,8 @@ class Verifier:
         self._essential = essential
         self._verified_at = 0
         self._error = ""
+        self.is_state_intact: bool | None = None
+        """After ``ReplicasDiverged``, whether this replica has the trusted state. None if that is unknown."""
 
     def close(self) -> None:
         self._final_weights.close()
@@ -92,6 +94,7 @@ class Verifier:
         """
         step = self._state.progress.step
         if self._error:
+            on_outvoted()
             raise ReplicasDiverged(self._error)
         if current is None or step == self._verified_at:
             return
@@ -110,6 +113,8 @@ class Verifier:
         elif found.errors:
             if plan.replica_rank in found.outvoted:
                 on_outvoted()
+            elif found.outvoted:
+                self.is_state_intact = True
             cause = _likely_cause(current, found.outvoted or plan.outvoted)
             raise ReplicasDiverged(
                 f"the replicas end with different weights after step {step}: {format_keys(found.errors)}. "
@@ -125,9 +130,9 @@ class Verifier:
     def before_load(self, current: Round) -> None:
         """Raise if a member has diverged permanently, and review a heal that follows a mismatch."""
         participants = current.quorum.participants if current.quorum else ()
-        for participant in participants:
-            if has_diverged(participant):
-                raise ReplicasDiverged(participant.stop_reason)
+        if diverged := [participant for participant in participants if has_diverged(participant)]:
+            self.is_state_intact = all(member.replica_id != self._manager.replica_id() for member in diverged)
+            raise ReplicasDiverged(diverged[0].stop_reason)
         divergence = current.plan.divergence if current.plan else None
         is_suspect = divergence is not None and self._manager.replica_id() in divergence.healing
         # ``healed_at`` is None in a routine comparison, whose mismatches are healed without this review.

@@ -21,7 +21,7 @@ from procguard.adapters.torch.replicas.manager.training_manager import TrainingM
 from procguard.adapters.torch.replicas.verification.duplicate_data import DuplicateData
 from procguard.adapters.torch.replicas.wrappers.discovered_state import DiscoveredState
 from procguard.adapters.torch.replicas.wrappers.updates import Updates
-from procguard.errors import CollectiveMismatch, UsageError
+from procguard.errors import UsageError
 
 UPDATES_MAX = 1000
 """The maximum number of ``step`` calls on one optimizer within a single training step."""
@@ -141,7 +141,7 @@ class PreparedStep:
 
     def _check_mismatch(self) -> None:
         """Raise on repeated mismatches. Discarding them would silently skip an optimizer's updates."""
-        if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
+        if len(self.optimizers) > 1 and self._manager._round.has_own_mismatch:
             # A commit does not reset the count, because replicas that choose their optimizers independently
             # still agree in many steps.
             self._mismatches += 1
