@@ -15,7 +15,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from procguard.guard.remote.messages import Registration, RemoteCommand
+from procguard.guard.remote.messages import Registration, RemoteCommand, RemoteEvent
 from procguard.system.files import replace_file
 
 _log = logging.getLogger(__name__)
@@ -33,6 +33,8 @@ class KnownLauncher(BaseModel):
     """Whether the launcher's heartbeat had timed out when the file was written."""
     commands: tuple[RemoteCommand, ...] = ()
     """The commands to deliver when the launcher reconnects."""
+    ending: RemoteEvent | None = None
+    """The worker's latest event, if it is a failure or a clean exit."""
 
 
 class _Content(BaseModel):

@@ -187,12 +187,15 @@ class Launchers:
             if heartbeat.epoch != self.epoch:
                 raise NotRegistered(f"{worker_id}: the guard has restarted; register again")
             was_lost = session.lost
-            self._dispatch(session.heartbeat(heartbeat, self._clock()))
+            known_facts = session.facts
+            effects = session.heartbeat(heartbeat, self._clock())
+            if session.facts != known_facts:
+                self._save()  # before the answer, which makes the launcher forget its events
+            self._dispatch(effects)
             self._heard_at[worker_id] = self._wall_clock()
             if was_lost:
                 _log.info("%s: launcher on %s reconnected", worker_id, session.registration.host)
                 self._start_reconnect_timeouts()
-                self._save()
                 self._call_soon(self._check_timeouts)
             return self.answer(worker_id, heartbeat.received)
 
@@ -323,7 +326,12 @@ class Launchers:
         worker_id = known.registration.worker_id
         self._configs[worker_id] = parse_worker_config(known.registration)
         self._sessions[worker_id] = RemoteSession(
-            known.registration, self._timeout_s, self._clock(), lost=known.lost, commands=known.commands
+            known.registration,
+            self._timeout_s,
+            self._clock(),
+            lost=known.lost,
+            commands=known.commands,
+            ending=known.ending,
         )
 
     def _start_reconnect_timeouts(self) -> None:
@@ -353,6 +361,7 @@ class Launchers:
                     registration=session.registration.model_copy(update={"worker": session.worker}),
                     lost=session.lost,
                     commands=session.commands_after(0) if session.lost else (),
+                    ending=session.ending,
                 )
                 for worker_id, session in self._sessions.items()
             }

@@ -43,7 +43,8 @@ from procguard.process.health.events import HealthStatus
 
 COMMANDS_COUNT_MAX = 1_000
 """The maximum number of outstanding commands per worker."""
-_INACTIVE = frozenset({WorkerState.STOPPED, WorkerState.FINISHED, WorkerState.FAILED})
+_ENDED = frozenset({WorkerState.FINISHED, WorkerState.FAILED})
+_INACTIVE = _ENDED | {WorkerState.STOPPED}
 _UNKNOWN_EXIT = Exit(ExitKind.UNKNOWN, text="exited with unknown status")
 
 
@@ -99,6 +100,11 @@ class RemoteSession:
         lost: whether the launcher was already lost before the guard restarted. If so, the failure is not
             reported again.
         commands: the commands that were queued for a lost launcher before the guard restarted.
+        ending: the ``ending`` that the previous guard had saved.
+
+    Attributes:
+        ending: the worker's latest event, if it is a failure or a clean exit. The launcher does not repeat
+            an acknowledged event, so the next guard needs it if this one is killed before it reacts.
     """
 
     def __init__(
@@ -109,12 +115,15 @@ class RemoteSession:
         *,
         lost: bool = False,
         commands: Sequence[RemoteCommand] = (),
+        ending: RemoteEvent | None = None,
     ) -> None:
         self.registration = registration
         self.worker = registration.worker
         self.lost = lost
         self.heard_at = now
         self.event_seq = registration.next_event - 1
+        self.ending = ending
+        self._inherited_ending = ending
         self._timeout_s = heartbeat_timeout_s
         self._commands = {command.number: command for command in commands}
         self._last_number = max(self._commands, default=0)
@@ -149,7 +158,18 @@ class RemoteSession:
             self._process_announced = False
         self.registration = registration
         self.event_seq = max(self.event_seq, registration.next_event - 1)
-        return self._on_report(registration.worker, now)
+        repeated = self._repeat_ending(registration)
+        return (*self._on_report(registration.worker, now), *repeated)
+
+    def _repeat_ending(self, registration: Registration) -> list[Effect]:
+        """Report the saved ``ending`` again, if nothing has happened to the worker since."""
+        ending = self._inherited_ending
+        self._inherited_ending = None
+        if ending is None or self._commands or registration.next_event <= ending.seq:
+            return []  # this guard is already acting, or the launcher will repeat the event itself
+        worker = registration.worker
+        is_unchanged = worker.pid == ending.pid if ending.hung else worker.state in _ENDED
+        return self._on_event(ending) if is_unchanged else []
 
     def heartbeat(self, heartbeat: Heartbeat, now: float) -> tuple[Effect, ...]:
         """Process the worker status, events and command results in a heartbeat.
@@ -190,6 +210,8 @@ class RemoteSession:
 
     def _on_event(self, event: RemoteEvent) -> list[Effect]:
         self._process_announced = True
+        is_clean_exit = event.exit is not None and event.exit.kind is ExitKind.CLEAN
+        self.ending = event if is_clean_exit or event.kind is EventKind.FAILED else None
         if event.kind is EventKind.STARTED and event.pid is not None:
             return [WorkerStarted(self.worker_id, event.pid, event.at, event.adopted)]
         if event.kind is EventKind.ENDED:
@@ -308,6 +330,11 @@ class RemoteSession:
         return effects
 
     # --- status
+
+    @property
+    def facts(self) -> tuple[object, ...]:
+        """What a restarted guard acts on. It must be saved whenever it changes."""
+        return self.lost, self.event_seq, self.worker.state, self.worker.pid, self.worker.stays_down
 
     @property
     def timeout_text(self) -> str:

@@ -54,6 +54,7 @@ class FakeLauncher:
         self.pids = 1000
         self.state = WorkerState.RUNNING
         self.events: list[RemoteEvent] = []
+        self.acknowledged = 0
         self.received = 0
         self.done: list[RemoteCommand] = []
         self.silent = False
@@ -70,6 +71,7 @@ class FakeLauncher:
                 command=("train",),
                 settings=settings,
                 worker=self.report(),
+                next_event=self.acknowledged + 1,
             )
         )
         self.epoch, self.received = registered.epoch, 0
@@ -97,6 +99,7 @@ class FakeLauncher:
                 results=results,
             ),
         )
+        self.acknowledged = answer.event_seq
         for command in answer.commands:
             self.received = command.number
             self.beat(self.execute(command))
