@@ -121,6 +121,7 @@ test-newest: ## Test the adapters and the emulator with the newest Python and pa
 	$(NEWEST)/bin/python $(PIP_INSTALL) uv
 	$(NEWEST)/bin/uv pip install --quiet --python $(NEWEST) --requirement constraints/integrations.in \
 		--editable '.[bucket,lightning,test,transformers]'
+	cp tests/harness/quick_start.pth "$$($(NEWEST)/bin/python -c 'import site; print(site.getsitepackages()[0])')"
 	$(NEWEST)/bin/python -c 'import sys, $(LATE_IMPORTS); print("Python", sys.version, "PyTorch", torch.__version__)'
 	PATH="$(abspath $(NEWEST))/bin:$$PATH" python -m pytest -q $(PARALLEL) -m 'not alone' tests/adapters tests/hook
 	$(NEWEST)/bin/python -m tests.cuda -q $(PARALLEL)
@@ -134,7 +135,7 @@ COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.10 --no-a
 constraints: ## Pin the tests' packages to their newest versions (UPGRADE= keeps existing pins)
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python $(PIP_INSTALL) uv
-	printf '%s\n' $(firstword $(TORCH)) torchft-nightly==2026.10.26 | $(COMPILE) --all-extras \
+	printf '%s\n' $(firstword $(TORCH)) torchft==0.2.0 torchft-nightly==2026.10.26 | $(COMPILE) --all-extras \
 		pyproject.toml constraints/integrations.in - --output-file constraints/tests.txt
 	sed -i -E '/^nvidia-ml-py=/b; /^(torch|triton|sympy|(cuda|nvidia)-[a-z0-9-]+)==/d' constraints/tests.txt
 	$(COMPILE) constraints/trackers.in --output-file constraints/trackers.txt
@@ -178,6 +179,7 @@ $(CUDA)/.torch-ready $(CUDA_LEGACY)/.torch-ready:
 
 $(CUDA)/.ready $(CUDA_LEGACY)/.ready: %/.ready: $(REQUIREMENTS) %/.torch-ready
 	$(@D)/bin/python $(PIP_INSTALL) $(PINNED) hypothesis pytest pytest-xdist --editable '.[lightning,transformers]'
+	cp tests/harness/quick_start.pth $(@D)/lib/python*/site-packages
 	-$(@D)/bin/python -c 'import $(LATE_IMPORTS), procguard.adapters.lightning, procguard.adapters.transformers'
 	touch $@
 
@@ -251,7 +253,8 @@ $(ALL_COMPILED): $(INTEGRATIONS_READY)
 # Transformers 4 comes with the packages whose current releases need Transformers 5 or its Hub client.
 $(INTEGRATIONS_READY): $(TORCH_READY) $(READY) constraints/trackers.txt
 	$(BIN)/python $(PIP_INSTALL) $(PINNED) --requirement constraints/integrations.in \
-		--editable '.[bucket,dev,lightning,transformers,torchft]'
+		--editable '.[bucket,dev,lightning,transformers,torchft-nightly]'
+	$(BIN)/python $(PIP_INSTALL) $(PINNED) --no-deps --upgrade --target $(VENV)/torchft-stable torchft
 	DS_BUILD_OPS=0 DS_ACCELERATOR=cpu $(BIN)/python $(PIP_INSTALL) --no-deps --no-build-isolation --upgrade \
 		--target $(VENV)/engines deepspeed==0.20.4
 	$(BIN)/python $(PIP_INSTALL) --no-deps --upgrade --target $(VENV)/transformers-4/site-packages \

@@ -19,6 +19,7 @@ from tests.harness.forkserver import ForkServer
 from tests.harness.job import Job
 from tests.harness.ports import reserve_ports
 from tests.harness.process import REPOSITORY, Process
+from tests.harness.torchft_releases import RELEASES, environment_with
 from tests.harness.waiting import LONG_DEADLINE_S
 from tests.lighthouse.running import Lighthouse
 
@@ -75,9 +76,10 @@ class Groups(Job):
         return [trainer.events_of("ended")[0] for trainer in trainers]
 
 
-@pytest.fixture(scope="module")
-def forkserver() -> Iterator[ForkServer]:
-    with closing(ForkServer("tests.harness.script_forkserver", "torch._dynamo", "torchft")) as forkserver:
+@pytest.fixture(scope="module", params=RELEASES)
+def forkserver(request: pytest.FixtureRequest) -> Iterator[ForkServer]:
+    modules = "tests.harness.script_forkserver", "torch._dynamo", "torchft"
+    with closing(ForkServer(*modules, **environment_with(request.param))) as forkserver:
         yield forkserver
 
 

@@ -12,17 +12,18 @@ from pathlib import Path
 import pytest
 
 from tests.harness.process import REPOSITORY
+from tests.harness.torchft_releases import RELEASES, environment_with
 from tests.harness.waiting import LONG_DEADLINE_S
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.parametrize("release", RELEASES)]
 
 for needed in ("torchft", "parameterized"):
     if find_spec(needed) is None:
-        why = f"{needed} is not installed: pip install '.[torchft,test]'"
+        why = f"{needed} is not installed: pip install '.[torchft-nightly,test]'"
         pytest.skip(why, allow_module_level=True)
 
 
-def passed(tmp_path: Path, which: str, *modules: str) -> int:
+def passed(tmp_path: Path, release: str, which: str, *modules: str) -> int:
     """Run the torchft tests that match the ``-k`` expression, and return how many passed.
 
     They run serially, because they choose their own ports.
@@ -35,6 +36,7 @@ def passed(tmp_path: Path, which: str, *modules: str) -> int:
         ],
         check=False,
         cwd=REPOSITORY,
+        env=os.environ | environment_with(release),
         capture_output=True,
         text=True,
         timeout=LONG_DEADLINE_S,
@@ -51,17 +53,22 @@ TIMING_SENSITIVE = "upscale or TestLighthouse"
 
 @pytest.mark.alone  # their lighthouse waits only 0.1 s for a replica
 @pytest.mark.release
-def test_torchft_manager_tests_pass(tmp_path: Path) -> None:
-    assert passed(tmp_path, f"not ({TIMING_SENSITIVE})", "coordination_test", "manager_integ_test") >= 1 + 7
+def test_torchft_manager_tests_pass(tmp_path: Path, release: str) -> None:
+    assert (
+        passed(tmp_path, release, f"not ({TIMING_SENSITIVE})", "coordination_test", "manager_integ_test")
+        >= 1 + 7
+    )
 
 
 @pytest.mark.alone  # their lighthouse waits only 0.1 s for a replica
 @pytest.mark.release
-def test_torchft_local_sgd_and_diloco_tests_pass(tmp_path: Path) -> None:
-    assert passed(tmp_path, f"not ({TIMING_SENSITIVE})", "local_sgd_integ_test") >= 16
+def test_torchft_local_sgd_and_diloco_tests_pass(tmp_path: Path, release: str) -> None:
+    assert passed(tmp_path, release, f"not ({TIMING_SENSITIVE})", "local_sgd_integ_test") >= 16
 
 
 @pytest.mark.alone  # their lighthouse waits only 0.1 s for a replica
 @pytest.mark.release
-def test_torchft_tests_of_the_lighthouse_and_of_adding_replicas_mid_training_pass(tmp_path: Path) -> None:
-    assert passed(tmp_path, TIMING_SENSITIVE, "lighthouse_test", "local_sgd_integ_test") >= 4 + 12
+def test_torchft_tests_of_the_lighthouse_and_of_adding_replicas_mid_training_pass(
+    tmp_path: Path, release: str
+) -> None:
+    assert passed(tmp_path, release, TIMING_SENSITIVE, "lighthouse_test", "local_sgd_integ_test") >= 4 + 12

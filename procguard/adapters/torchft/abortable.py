@@ -82,7 +82,11 @@ class AbortableGroup:
         self._running: set[Task] = set()
         """The collectives that the current backend has not finished."""
         self.begun = 0
-        pg.reconfigure = partial(self._reconfigure, pg.reconfigure)
+        # torchft 0.2.0 calls ``configure``. Later releases call ``reconfigure``, as PyTorch's groups have it.
+        if hasattr(pg, "configure"):
+            pg.configure = partial(self._configure, pg.configure)
+        else:
+            pg.reconfigure = partial(self._reconfigure, pg.reconfigure)
         if isinstance(self._innermost, gloo_class):
             self._innermost._create_pg = partial(self.run_abortably, self._innermost._create_pg)
             for name in (*IN_PLACE, *INTO_OUTPUTS, *WITHOUT_TENSORS):
@@ -119,20 +123,28 @@ class AbortableGroup:
         result: T = task.future.result()
         return result
 
-    def _reconfigure(self, original: Callable[[Any], Any], opts: Any) -> Any:
+    def _configure(self, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
+        call = partial(original, *arguments, **kwargs)
+        # torchft's Manager passes the quorum ID after the store, the replica ID, the rank and the size.
+        return self._connect(arguments[4], call) if len(arguments) > 4 else call()
+
+    def _reconfigure(self, original: Callable[..., Any], opts: Any, *arguments: Any, **kwargs: Any) -> Any:
+        # torchft passes the quorum ID as ``uuid``.
+        return self._connect(opts.uuid, partial(original, opts, *arguments, **kwargs))
+
+    def _connect(self, quorum_id: int, connect: Callable[[], T]) -> T:
         with self._lock:
-            # torchft passes the quorum ID as ``uuid``.
-            self._quorum = TorchQuorum(QuorumConfig(opts.uuid, 0, ()), 0.0)
+            self._quorum = TorchQuorum(QuorumConfig(quorum_id, 0, ()), 0.0)
             self._running = set()
-        self._raise_if_aborted(opts.uuid)
+        self._raise_if_aborted(quorum_id)
         _configuring.group = self
         try:
-            work = original(opts)
+            result = connect()
         finally:
             _configuring.group = None
         # Check again, because an abort during reconfiguration may have run before the new backend existed.
-        self._raise_if_aborted(opts.uuid)
-        return work
+        self._raise_if_aborted(quorum_id)
+        return result
 
     def _raise_if_aborted(self, quorum_id: int) -> None:
         if quorum_id <= self._last_aborted_quorum_id:
@@ -270,15 +282,15 @@ def _innermost(pg: Any) -> Any:
     """Return the group inside any of torchft's wrappers."""
     for _ in range(WRAPPER_DEPTH_MAX):
         inner = getattr(pg, "_pg", None)
-        # torchft's groups have this method, and the PyTorch backend inside the last one does not.
-        if not hasattr(inner, "set_rank_info"):
+        # torchft's groups have one of these methods, and the PyTorch backend inside the last one does not.
+        if not (hasattr(inner, "set_rank_info") or hasattr(inner, "configure")):
             return pg
         pg = inner
     return pg
 
 
 def _abort(group: Any, error: Exception) -> None:
-    """Wake the threads that are blocked on the group, and leave it ready for ``reconfigure``."""
+    """Wake the threads that are blocked on the group, and leave it ready for the next quorum."""
     if hasattr(group, "_future_pipe"):
         _kill_subprocess(group, error)
     elif not hasattr(group, "_comm"):

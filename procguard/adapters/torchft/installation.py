@@ -48,18 +48,18 @@ def _import_torchft() -> tuple[Any, Any, Any]:
         manager = import_module("torchft.manager")
         groups = import_module("torchft.process_group")
     except ImportError as error:
-        raise UsageError(f"torchft cannot be imported ({error}); pip install torchft-nightly") from None
+        raise UsageError(f"torchft cannot be imported ({error}); pip install torchft") from None
     wanted = {
         "torchft._torchft": (compiled, ("ManagerClient", "ManagerServer", "LighthouseServer")),
         "torchft.manager": (manager, ("Manager", "ManagerClient", "ManagerServer")),
-        "torchft.process_group": (groups, ("ProcessGroupGloo", "create_store_client", "ReconfigureOptions")),
+        "torchft.process_group": (groups, ("ProcessGroupGloo", "create_store_client")),
     }
     for where, (module, names) in wanted.items():
         for name in names:
             if not hasattr(module, name):
                 raise UsageError(
                     f"unsupported torchft version: {where}.{name} is missing; install "
-                    "torchft-nightly 2026.10.26"
+                    "torchft 0.2.0 or torchft-nightly 2026.10.26"
                 )
     return compiled, manager, groups
 

@@ -62,7 +62,14 @@ _log = logging.getLogger(__name__)
 class Replica(StepDriver):
     """The training loop's interface to one rank of a replica."""
 
-    def allreduce(self, buffers: Any, op: Any = "avg", *, on_lost: Callable[[], None] | None = None) -> Work:
+    def allreduce(
+        self,
+        buffers: Any,
+        op: Any = "avg",
+        *,
+        on_lost: Callable[[], None] | None = None,
+        should_quantize: bool = False,
+    ) -> Work:
         """Reduce arrays, tensors or DTensors in place across replicas. Thread-safe.
 
         Spare replicas and healing replicas contribute zeros. The returned work never raises: after
@@ -77,6 +84,8 @@ class Replica(StepDriver):
                 to ``buffers``, so the caller must never use them again. ``on_lost`` is called after such a
                 failure, so that the caller can allocate new buffers. It runs on the thread that waits for the
                 work or calls ``should_commit``.
+            should_quantize: ignored, and accepted only for compatibility with torchft. The buffers are always
+                reduced in their own precision.
 
         Raises:
             UsageError: the buffers or ``op`` are unsupported. The step does not commit.
@@ -397,6 +406,8 @@ class Replica(StepDriver):
         """Whether the quorum forms during the forward pass."""
         return self._options.use_async_quorum
 
+    _use_async_quorum = use_async_quorum  # torchft's DiLoCo reads this name
+
     def replica_id(self) -> str:
         """The name of this replica."""
         return self._replica_id
@@ -483,7 +494,17 @@ class Replica(StepDriver):
         self._commit_checks.append(check)
 
     def disallow_state_dict_read(self) -> None:
-        """Block peers from reading this replica's state while the training loop modifies it."""
+        """Block peers from reading this replica's state while the training loop modifies it.
+
+        Within a step, this first waits for the peers that are already downloading the state.
+        """
+        current = self._round
+        if current is not None and current.has_awaited_quorum and not current.concluded:
+            # They read the live tensors, which streaming DiLoCo updates before the commit.
+            peers = len(current.plan.destinations) if current.plan else 0
+            if peers and (await_transfers := getattr(self._transport, "await_transfers", None)):
+                with self._phases.during(Phase.HEAL):
+                    await_transfers(peers, self._options.timeout)
         self._state.disallow_read()
 
     def allow_state_dict_read(self) -> None:

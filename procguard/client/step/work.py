@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import math
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, InvalidStateError
@@ -64,14 +65,21 @@ class AwaitedFuture(Future[Any], ABC):
         super().__init__()
         self._timeout = timeout
         self._wait_context = wait_context
+        self._in_callbacks = threading.RLock()  # reentrant, because a callback may wait too
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block until the future is resolved. As in torchft, return True even after a failure."""
+        """Block until the future is resolved and its callbacks have run.
+
+        As in torchft, return True even after a failure.
+        """
         limit = self._timeout if timeout is None else require_timedelta("timeout", timeout)
         if self._is_pending():
             limit = self._await_own_device(limit)
             with self._wait_context():
                 self._await(limit)
+        # A future wakes its waiters before it runs its callbacks, which may still write the results.
+        if self._in_callbacks.acquire(timeout=limit.total_seconds()):
+            self._in_callbacks.release()
         return True
 
     def result(self, timeout: float | None = None) -> Any:
@@ -102,8 +110,9 @@ class AwaitedFuture(Future[Any], ABC):
 
     def _set_result_once(self, value: Any) -> None:
         """Ignore a second result, because completion can race with the timeout."""
-        with suppress(InvalidStateError):
-            self.set_result(value)
+        if not self.done():
+            with self._in_callbacks, suppress(InvalidStateError):
+                self.set_result(value)
 
 
 class WrappedFuture(AwaitedFuture):
