@@ -211,6 +211,7 @@ def main(as_json: bool, seed: int, only: tuple[str, ...], timeout: float, keep: 
         raise click.UsageError(f"--only matches no fault that can run. Choose from {', '.join(FAULTS)}.")
     if keep and keep.exists():
         raise click.UsageError(f"--keep: {keep} already exists. Name a new directory.")
+    report = new_report("diagnosis")
     trials = plan(names, seed)
     with TemporaryDirectory() as temporary, ThreadPoolExecutor() as pool:
         jobs = []
@@ -222,7 +223,6 @@ def main(as_json: bool, seed: int, only: tuple[str, ...], timeout: float, keep: 
     for result in results:
         click.echo(result, err=as_json)
     lined = [result for result in results if result.trial.line]
-    report = new_report("diagnosis")
     report.targets += [
         Target.at_least(
             "the number of faults attributed to the correct rank",

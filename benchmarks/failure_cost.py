@@ -91,6 +91,7 @@ FAULTS: dict[str, Callable[[Job], None]] = {"lighthouse": crash_lighthouse, "all
 @click.option("--fault", "faults", type=click.Choice(list(FAULTS)), multiple=True, default=list(FAULTS))
 def main(*, as_json: bool, trials: int, faults: Sequence[str]) -> None:
     """Measure the pause and the lost steps after a crash of the lighthouse or of all replicas."""
+    report = new_report("failure_cost")
     costs: dict[str, list[Cost]] = {fault: [] for fault in faults}
     with running(instrumented(OPTIMIZER_STEP, EPOCHS), ranks=1) as job:
         _await_both(job)
@@ -102,7 +103,6 @@ def main(*, as_json: bool, trials: int, faults: Sequence[str]) -> None:
                 _await_both(job)
                 costs[fault].append(cost_of(job.events("commit", fault_at - 1), fault_at))
                 click.echo(f"{fault}: {costs[fault][-1]}", err=True)
-    report = new_report("failure_cost")
     report.cases.append(Case.of("step", REPLICAS, [1000 * (b - a) for a, b in pairwise(steady)]))
     for fault, found in costs.items():
         report.cases.append(Case.of(f"{fault}: pause", REPLICAS, [1000 * each.pause_s for each in found]))

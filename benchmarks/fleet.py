@@ -32,11 +32,11 @@ class Trainer:
     """One member process."""
 
     def __init__(
-        self, replica_id: str, lighthouse: str, arguments: Sequence[str], events: EventQueue
+        self, replica_id: str, lighthouse: str, module: str, arguments: Sequence[str], events: EventQueue
     ) -> None:
         self.replica_id = replica_id
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "benchmarks.member", *arguments],
+            [sys.executable, "-m", module, *arguments],
             env={**os.environ, "PROCGUARD_LIGHTHOUSE": lighthouse, "REPLICA_ID": replica_id},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -87,9 +87,12 @@ class Fleet:
     Args:
         lighthouse: The lighthouse's address.
         arguments: The command-line arguments of each member. ``fill`` can override them.
+        module: The members' program.
     """
 
-    def __init__(self, lighthouse: str, size: int, arguments: Sequence[str] = ()) -> None:
+    def __init__(
+        self, lighthouse: str, size: int, arguments: Sequence[str] = (), module: str = "benchmarks.member"
+    ) -> None:
         self.trainers: dict[str, Trainer] = {}
         self.listeners: dict[str, list[int]] = {}
         self.false_notices = 0
@@ -98,6 +101,7 @@ class Fleet:
         """The members that received a fault. A notification about any other member is a false positive."""
         self._size = size
         self._lighthouse = lighthouse
+        self._module = module
         self._arguments = arguments
         self._events = EventQueue()
         self._sizes: dict[str, int] = {}
@@ -112,7 +116,7 @@ class Fleet:
             for _ in range(count):
                 self._started += 1
                 name = f"m{self._started:05d}"
-                self.trainers[name] = Trainer(name, self._lighthouse, chosen, self._events)
+                self.trainers[name] = Trainer(name, self._lighthouse, self._module, chosen, self._events)
             self._await("ready", count)
         self._regroup()
         return name
@@ -121,7 +125,7 @@ class Fleet:
         """Start one more member, and return its ID just before it creates its Manager."""
         self._started += 1
         name = f"m{self._started:05d}"
-        self.trainers[name] = Trainer(name, self._lighthouse, arguments, self._events)
+        self.trainers[name] = Trainer(name, self._lighthouse, self._module, arguments, self._events)
         self._await("joining", 1)
         return name
 
@@ -132,6 +136,20 @@ class Fleet:
             replica_id, event = self._next()
             if event["event"] == "notified" and event["replica_id"] == victim:
                 times[replica_id] = event["at"]
+        return times
+
+    def await_steps_without(self, victim: str, after: float) -> dict[str, float]:
+        """Wait until all survivors have committed a step without the victim, and return the times."""
+        survivors = self.trainers.keys() - {victim}
+        deadline = time.monotonic() + DEADLINE_S
+        times: dict[str, float] = {}
+        while times.keys() != survivors:
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the survivors did not continue within {DEADLINE_S} s")
+            replica_id, event = self._next()
+            is_step = event["event"] == "in_quorum" and event["at"] > after
+            if is_step and replica_id in survivors and event["size"] <= len(survivors):
+                times.setdefault(replica_id, event["at"])
         return times
 
     def remove(self, victim: str) -> None:

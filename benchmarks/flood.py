@@ -29,6 +29,7 @@ ACCEPTED_SHARE_MIN = 0.9
 @click.option("--seed", default=1, show_default=True, help="Seed of the malformed frames.")
 def main(*, as_json: bool, kills: int, members: int, rate: int, seed: int) -> None:
     """Measure a lighthouse under a flood of malformed frames."""
+    report = new_report("flood")
     quiet: list[float] = []
     floor: list[float] = []
     flooded: list[float] = []
@@ -48,7 +49,6 @@ def main(*, as_json: bool, kills: int, members: int, rate: int, seed: int) -> No
                 flooded += measure(fleet, crash, kills_per_round)[0]
             rates.append(totals[0]["sent"] / totals[0]["seconds"])
             dropped += totals[0]["lost"]
-    report = new_report("flood")
     report.cases += [
         Case.of("crash, quiet", members, quiet),
         Case.of("floor: crash, the flood at a bare ROUTER", members, floor),

@@ -55,6 +55,7 @@ def uneven_loop(trainer: Trainer) -> None:
 @click.option("--per-core", default=4, show_default=True, help="Busy processes per core, besides the job.")
 def main(*, as_json: bool, seconds: float, replicas: int, ranks: int, backend: str, per_core: int) -> None:
     """Count false quarantines under CPU oversubscription. Exits with 1 if a target is missed."""
+    report = new_report("gray_soak")
     with running(
         Setup(backend=backend, replicas=replicas, ranks=ranks), uneven_loop, on_nonfinite="exclude"
     ) as job:
@@ -66,7 +67,6 @@ def main(*, as_json: bool, seconds: float, replicas: int, ranks: int, backend: s
         exited = sum(not trainer.is_alive() for trainer in job.trainers)
     assert health is not None
     commits = sum(step["committed"] for step in steps)
-    report = new_report("gray_soak")
     note = f"in {seconds:g} s, with {busy} busy processes"
     report.cases.append(Case.of("committed steps", replicas, [commits], note, "steps"))
     report.cases.append(Case.of("failed steps", replicas, [health.failed_steps], unit="steps"))

@@ -6,6 +6,8 @@ import json
 import os
 import platform
 import statistics
+import threading
+import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
@@ -15,6 +17,7 @@ import psutil
 
 MEDIAN_SAMPLES, P99_SAMPLES = 5, 100
 """The smallest sample sizes for which these statistics are reported."""
+PROGRESS_INTERVAL_S = 10.0
 
 
 @dataclass
@@ -96,10 +99,28 @@ class Report:
 
 
 def new_report(benchmark: str) -> Report:
-    """Return an empty report with a description of this machine."""
+    """Return an empty report with a description of this machine, and show its progress on stderr.
+
+    Call this before the first measurement.
+    """
     memory_gib = psutil.virtual_memory().total / 2**30
     system = f"{platform.system()} {platform.release().split('-')[0]}, Python {platform.python_version()}"
-    return Report(benchmark, f"{os.cpu_count()} cores, {memory_gib:.0f} GiB, {system}")
+    report = Report(benchmark, f"{os.cpu_count()} cores, {memory_gib:.0f} GiB, {system}")
+    threading.Thread(target=_show_progress, args=(report,), daemon=True).start()
+    return report
+
+
+def _show_progress(report: Report) -> None:
+    began_at = time.monotonic()
+    shown = 0
+    status = "started"
+    while True:
+        line = f"{report.benchmark}, {time.monotonic() - began_at:.0f} s: {status}\n"
+        os.write(2, line.encode())  # a forked child could inherit the lock of ``sys.stderr``
+        time.sleep(PROGRESS_INTERVAL_S)
+        finished = [case.name for case in report.cases[shown:]]
+        shown += len(finished)
+        status = f"finished {'; '.join(finished)}" if finished else "measuring"
 
 
 def quantile(values: Sequence[float], share: float) -> float:

@@ -64,6 +64,7 @@ def measure(steps: int, directory: str) -> tuple[list[float], list[float]]:
 @click.option("--steps", default=60, show_default=True, type=click.IntRange(2), help="Number of steps.")
 def main(*, as_json: bool, steps: int) -> None:
     """Measure the cost of the fingerprints with which a resume is checked."""
+    report = new_report("resume_check")
     torch.set_num_threads(1)
     with (
         TemporaryDirectory() as directory,
@@ -71,7 +72,6 @@ def main(*, as_json: bool, steps: int) -> None:
         patch.dict(os.environ, server.environment),
     ):
         step_ms, check_ms = measure(steps, directory)
-    report = new_report("resume_check")
     report.cases.append(Case.of("training step", 1, step_ms, f"{LAYERS} Transformer layers"))
     report.cases.append(Case.of("recording its fingerprint", 1, check_ms, "a snapshot precedes every step"))
     percent = 100 * median(check_ms) / STEP_MS

@@ -32,6 +32,7 @@ def took_ms(act: Callable[[], object]) -> float:
 @click.option("--checks", default=20, show_default=True, help="Number of checksums to time.")
 def main(*, as_json: bool, mib: int, checks: int) -> None:
     """Measure the cost of comparing the replicas' states."""
+    report = new_report("state_check")
     words = (mib << 20) // 8 // ARRAYS
     state = {str(n): np.full(words, n, "u8") for n in range(ARRAYS)}
     check = StateCheck(EVERY)
@@ -39,7 +40,6 @@ def main(*, as_json: bool, mib: int, checks: int) -> None:
     for _ in range(checks):
         floor.append(took_ms(lambda: [array.sum() for array in state.values()]))
         times.append(took_ms(lambda: check.checksum_if_due(EVERY, lambda: state)))
-    report = new_report("state_check")
     report.cases.append(Case.of("floor: add it up", 1, floor, f"{mib} MiB"))
     per_step = f"{median(times) / EVERY:.2f} ms per step if checked every {EVERY} steps"
     report.cases.append(Case.of("state check", 1, times, f"{mib} MiB; {per_step}"))

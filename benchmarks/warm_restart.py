@@ -109,10 +109,10 @@ def run_job(launcher: str, kills: int, steps: int) -> Result:
 @click.option("--kills", type=click.IntRange(1), default=MEDIAN_SAMPLES, help="Restarts per launcher.")
 def main(as_json: bool, kills: int) -> None:
     """Compare the restart time of --warm-restart with torchrun's."""
+    report = new_report("warm_restart")
     steps = (kills + 1) * STEPS_PER_ATTEMPT
     reference = run_job(TORCHRUN, 0, steps)
     results = {launcher: run_job(launcher, kills, steps) for launcher in LAUNCHERS}
-    report = new_report("warm_restart")
     for launcher, result in results.items():
         report.cases.append(Case.of(f"{launcher}: SIGKILL to first step", RANKS, result.restarts_ms))
     for kind, mib in zip(
