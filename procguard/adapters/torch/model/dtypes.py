@@ -34,16 +34,25 @@ class DtypeChanges:
     def __init__(self, tensors: Mapping[str, torch.Tensor]) -> None:
         self._initial = {_unpruned(name): tensor.dtype for name, tensor in tensors.items()}
         self._after_step: list[torch.dtype] | None = None
+        self._is_in_step = False
         self.names: list[str] = []
 
+    def step_begins(self) -> None:
+        self._is_in_step = True
+
     def step_ended(self, parameters: Iterable[torch.Tensor]) -> None:
+        self._is_in_step = False
         self._after_step = [parameter.dtype for parameter in parameters]
 
-    def are_as_after_step(self, parameters: Iterable[torch.Tensor]) -> bool:
-        return self._after_step == [parameter.dtype for parameter in parameters]
+    def are_from_training(self, parameters: Iterable[torch.Tensor]) -> bool:
+        """Return False if the script has converted the parameters after what may be its last step."""
+        return self._is_in_step or self._after_step == [parameter.dtype for parameter in parameters]
 
     def update(self, tensors: Mapping[str, Any]) -> None:
-        self.names = [
+        self.names = self.converted_in(tensors)
+
+    def converted_in(self, tensors: Mapping[str, Any]) -> list[str]:
+        return [
             name
             for name, tensor in tensors.items()
             if type(tensor) in _PLAIN_TYPES and self._is_converted(name, tensor.dtype)

@@ -123,6 +123,8 @@ class Attributes:
         always: pairs of an object and the name of an attribute that is saved even if it does not change.
         rebuilds_caches: see ``ObjectDecoder``.
         is_loader: whether the roots belong to a loader. Then the objects of all libraries count too.
+        is_exact: whether ``save`` leaves out even small tensors and state dicts while they are unchanged.
+            That costs more, but another replica then keeps its own values.
 
     Attributes:
         failure: describes a ``state_dict`` that has raised in the last ``save``, and had worked before.
@@ -140,7 +142,9 @@ class Attributes:
         always: Iterable[tuple[Any, str]] = (),
         rebuilds_caches: bool = False,
         is_loader: bool = False,
+        is_exact: bool = False,
     ) -> None:
+        self._is_exact = is_exact
         self._roots = roots
         self._rebuilds_caches = rebuilds_caches
         self._sample_containers = {id(root) for root in map(roots().get, data) if _holds_samples(root)}
@@ -163,6 +167,11 @@ class Attributes:
             path = self.graph.path_of(owner)
             if path in self._watches and hasattr(owner, key.removeprefix(objects.TENSOR)):
                 self._watches[path].changed.add(key)
+        self._initial_state_dicts: dict[str, Any] = {}
+        if is_exact:
+            declaring = [watch for watch in self._watches.values() if watch.declares]
+            record = self._record(lambda *_: False, declaring, copies=False, declared=True)
+            self._initial_state_dicts = _content(record["declared"])
 
     def _record_initial_values(self, watch: _Watch, owner: Any, members: dict[str, Any]) -> None:
         watch.declares = not self.graph.is_saved_by_caller(owner) and bool(objects.declaration_of(owner))
@@ -192,6 +201,11 @@ class Attributes:
             lambda node, value, has_changed: has_changed, others, copies=False, declared=True
         )
         record["members"].update(modes)
+        for path, initial in list(self._initial_state_dicts.items()):
+            if _content(record["declared"].get(path)) == initial:
+                del record["declared"][path]
+            else:
+                del self._initial_state_dicts[path]
         return record
 
     def layout(self) -> AttributesRecord:
@@ -236,7 +250,8 @@ class Attributes:
         try:
             if key.startswith(objects.TENSOR):
                 return tensor_signature(value)
-            return signature(value, self.graph, is_data=node.is_data or id(value) in self._sample_containers)
+            is_data = node.is_data or id(value) in self._sample_containers
+            return signature(value, self.graph, is_data=is_data, is_exact=self._is_exact)
         except TooLarge:
             is_short_list = (
                 id(value) in self._sample_containers and type(value) is list and len(value) <= ITEMS_MAX

@@ -115,12 +115,16 @@ class ModelState:
 
     # --- saving ---------------------------------------------------------------------------------------
 
+    def step_begins(self) -> None:
+        """Call this if the state is read at the start of a step, and not at the end of the one before."""
+        self._dtypes.step_begins()
+
     def step_ended(self) -> None:
         self._dtypes.step_ended(self._tree.parameters.values())
 
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
-        has_dtypes_of_training = self._dtypes.are_as_after_step(self._tree.parameters.values())
+        has_dtypes_of_training = self._dtypes.are_from_training(self._tree.parameters.values())
         weights = self._read_weights()
         if has_dtypes_of_training:
             self._dtypes.update(weights)
@@ -148,6 +152,15 @@ class ModelState:
             ADDED_PARAMS_KEY: [(name, self.parameters[name].requires_grad) for name in added],
             GROUP_COUNTS_KEY: counts,
         }
+
+    def changes_in(self, state_dict: dict[str, Any]) -> dict[str, list[str]]:
+        """Name the tensors that training has reshaped or converted, for a peer's ``load_from_peer``."""
+        weights = {self._canonical_fqn(key): value for key, value in state_dict.items()}
+        changes = {
+            RESHAPED_KEY: self._buffers.changed(weights, self.buffers()),
+            CONVERTED_KEY: self._dtypes.converted_in(weights),
+        }
+        return {key: names for key, names in changes.items() if names}
 
     def _read_weights(self) -> dict[str, Any]:
         """Return the model's state dict by FQN.
@@ -274,6 +287,19 @@ class ModelState:
         self._buffers.reshape(reshaped, saved)
         self._buffer_names = set(self.buffers())
 
+    def load_from_peer(self, state_dict: dict[str, Any], changes: dict[str, list[str]]) -> None:
+        """Load a peer's state dict as a resume would. This also undoes the changes that the peer lacks."""
+        weights = {self._canonical_fqn(key): value for key, value in state_dict.items()}
+        own = self.changes_in(self._model_state_dict())
+        reshaped, converted = (
+            sorted({*own.get(key, ()), *changes.get(key, ())}) for key in (RESHAPED_KEY, CONVERTED_KEY)
+        )
+        self.materialize({name: _placeholder(value) for name, value in weights.items()}, reshaped, converted)
+        live = set(map(self._canonical_fqn, self._model_state_dict()))
+        if name := min(live ^ weights.keys(), default=None):
+            raise UsageError(f"only {'this model' if name in live else 'the peer'} has {name!r}")
+        self.load_model({"model": weights})
+
     def describe_mismatch(self, current: dict[str, Any], saved: dict[str, Any]) -> str | None:
         """Describe how ``saved`` differs in keys, shapes or optimizer class. Returns None if it matches.
 
@@ -370,6 +396,12 @@ class ModelState:
                 "the optimizer has a parameter that is not in the model; put all trained parameters in one "
                 "module, and create the optimizer after fully_shard"
             ) from None
+
+
+def _placeholder(value: Any) -> Any:
+    if not isinstance(value, torch.Tensor) or is_lazy(value):
+        return value
+    return TensorNode("", 0, str(value.dtype).removeprefix("torch."), list(value.shape), None)
 
 
 def _shapes(parameters: dict[str, torch.Tensor]) -> dict[str, torch.Size | None]:

@@ -61,11 +61,14 @@ class Identity:
     __hash__ = None  # type: ignore[assignment]
 
 
-def signature(value: Any, graph: ObjectGraph, *, is_data: bool = False) -> Any:
+def signature(value: Any, graph: ObjectGraph, *, is_data: bool = False, is_exact: bool = False) -> Any:
     """Return something that compares equal for as long as ``value`` is unchanged. Raises ``TooLarge``.
 
     The objects in ``value`` count by their identity, because their members are compared separately.
+    Without ``is_exact``, a small tensor never compares equal.
     """
+    if is_exact and isinstance(value, torch.Tensor):
+        return tensor_signature(value)
     return _Signer(graph, is_data).sign(value, 0)
 
 

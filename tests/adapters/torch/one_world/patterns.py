@@ -318,6 +318,25 @@ class ViewsAndArrays(Pattern):
         self.whole += 1
 
 
+class ConvertedTensors(Pattern):
+    def set_up(self):
+        self.register_buffer("level", torch.tensor(0, device=DEVICE))
+
+    def forward(self, x, labels):
+        return super().forward(x.to(self.layers[0].weight.dtype), labels)
+
+    def optimizer(self):
+        return torch.optim.SGD(self.parameters(), 0.02)  # a conversion would leave out its momentum
+
+    def factor(self):
+        return 1 + self.level
+
+    def after_step(self, step):
+        self.level = 0.9 * self.level + 0.09
+        if step == 2:
+            self.double()
+
+
 class Nesting(torch.optim.Optimizer):
     """Like SAM, it leaves the update to an inner optimizer. It also counts its steps in an attribute."""
 
@@ -345,4 +364,5 @@ PATTERNS = (
     *(KeyedByParameter, PrunedPermanently, ChangingBuffers, Sparsified, ViewsAndArrays, OptimizerAttributes),
     *(GlobalRng, OwnGenerators, FlagsAndEnums, UnusualObjects, OneOfMany, DeeplyNested, ObjectsFromTraining),
     *(SwappedAndShared, Teacher, DeclaredState, Unfrozen, Pruned, NonPersistentBuffer),
+    ConvertedTensors,
 )

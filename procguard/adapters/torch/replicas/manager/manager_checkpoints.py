@@ -133,6 +133,7 @@ class ManagerCheckpoints:
 
     def before_step(self) -> None:
         """Take the snapshot that is due. After a stop request or Ctrl-C, save and exit instead."""
+        self.state.model.step_begins()
         self._manager.exit_if_stopped()
         if not self._manager.steps_begun():
             self.state.training_begins()
@@ -163,6 +164,7 @@ class ManagerCheckpoints:
 
         ``is_outvoted`` means that this replica's state differs from that of most replicas.
         """
+        self.state.model.step_ended()
         if committed:
             # An outvoted replica is the writer only if no healthy one is left. Until then, a restart of the
             # whole job must not find its state.

@@ -27,6 +27,7 @@ from procguard.adapters.torch.checkpointing.resume import Resumed
 from procguard.adapters.torch.checkpointing.settings import DATA_SEED, ScriptSettings
 from procguard.adapters.torch.replicas.data.batch_schedule import BatchSchedule
 from procguard.adapters.torch.replicas.loop.state import loop_of
+from procguard.adapters.torch.replicas.manager.model_attributes import ATTRIBUTES_PART
 from procguard.adapters.torch.replicas.manager.resumed_state import first_bytes
 from procguard.adapters.torch.state.description import ModelDescription
 from procguard.adapters.torch.state.model import ModelState
@@ -39,7 +40,9 @@ from procguard.system.logs import once_per_console
 CHECKPOINT_NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
 """Registration keys that the checkpoint format stores under a different name."""
 DISCOVERED_PART = "discovered"
-"""Holds the LR schedulers and grad scalers that ProcGuard found automatically. Not saved if empty."""
+"""Holds the LR schedulers and grad scalers that ProcGuard found automatically."""
+OPTIONAL_PARTS = (DISCOVERED_PART, ATTRIBUTES_PART)
+"""These are not saved if they are empty."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(once_per_console)
@@ -90,7 +93,7 @@ class ManagerState:
     def read(self) -> dict[str, Any]:
         """Return the state to checkpoint, without copying tensors."""
         parts = {name: functions.save() for name, functions in self._parts().items()}
-        parts = {name: part for name, part in parts.items() if name != DISCOVERED_PART or part}
+        parts = {name: part for name, part in parts.items() if name not in OPTIONAL_PARTS or part}
         progress = self._state.save_progress() | {"samples": self._samples_consumed()}
         if self._sampler is not None and (length := self._sampler.samples_per_epoch):
             progress["samples_per_epoch"] = length
@@ -140,7 +143,7 @@ class ManagerState:
         for name, functions in self._parts().items():
             if name in values:
                 functions.load(values[name])
-            elif name != DISCOVERED_PART:
+            elif name not in OPTIONAL_PARTS:
                 _log.warning("The checkpoint has no state %r, which keeps its initial value", name)
         self._load_progress(resumed.reader.skeleton["progress"])
 

@@ -48,9 +48,11 @@ from procguard.adapters.torch.replicas.loop.driver import LoopDriver, LoopState
 from procguard.adapters.torch.replicas.loop.state import loop_of
 from procguard.adapters.torch.replicas.manager.manager_checkpoints import ManagerCheckpoints
 from procguard.adapters.torch.replicas.manager.manager_state import ManagerState
+from procguard.adapters.torch.replicas.manager.model_attributes import ATTRIBUTES_PART, ModelAttributes
 from procguard.adapters.torch.replicas.manager.script_state import with_plain_values
 from procguard.adapters.torch.replicas.repeats.checker import DISCARDS_MAX, GradientChecker
 from procguard.adapters.torch.replicas.verification.verifier import Verifier
+from procguard.adapters.torch.state.model import ModelState
 from procguard.client.departure import leave_reason
 from procguard.client.manager import Manager
 from procguard.client.membership.listener_supervisor import FailureObserver
@@ -104,6 +106,7 @@ class TrainingManager(Manager):
         self._is_main_after_shutdown = False
         self._last_committed: Round | None = None
         self._secured_round: Round | None = None
+        self._attributes: ModelAttributes | None = None
         if self._checkpoint_options is not None:
             announce_directory(self._checkpoint_options.checkpoint_dir)
             arguments.setdefault("stop_signals", STOP_SIGNALS)
@@ -449,6 +452,22 @@ class TrainingManager(Manager):
         # State received from a peer is newer than the checkpoint, so load it last.
         self._state.load_pending_parts()
 
+    def _register_attributes(self, model: ModelState, optimizers: Sequence[Any]) -> None:
+        """Include the attributes that training changes in heals and checkpoints, if the job has either."""
+        if not (self.has_peers or self.has_checkpoints):
+            return
+        position = loop_of(self).position
+        self._attributes = ModelAttributes(
+            model,
+            optimizers,
+            self.replica_id() if self.has_peers else "",
+            lambda: position.is_in_epoch,
+            accepts_peers=not self._options.may_differ,
+            is_read_during_steps=self.use_async_quorum,
+        )
+        self.register_plain_part(ATTRIBUTES_PART, self._attributes.load, self._attributes.save)
+        self.exclude_from_state_check([ATTRIBUTES_PART])  # like buffers, they may differ between replicas
+
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """See ``Manager.load_state_dict``."""
         super().load_state_dict(state_dict)
@@ -471,6 +490,8 @@ class TrainingManager(Manager):
         if self.is_in_step():
             loop_of(self).models.on_discard()
         self._driver.before_step()
+        if self._attributes is not None:
+            self._attributes.step_begins()
         if self._saving:
             self._saving.before_step()
         try:
@@ -503,6 +524,8 @@ class TrainingManager(Manager):
             self._checker.on_step_ended(committed=commits)
             self._wants_repeat = self._checker.wants_repeat
         self._driver.on_step_ended(committed=commits)
+        if self._attributes is not None:
+            self._attributes.step_ended()
         if self._saving:
             self._saving.on_step_ended(
                 committed=commits,

@@ -12,6 +12,7 @@ from torch import nn
 from procguard.adapters.torch.model.optimizer_state import OptimizerList, load_optimizer_state
 from procguard.adapters.torch.model.parameter_groups import restore_groups
 from procguard.adapters.torch.replicas.manager.training_manager import TrainingManager
+from procguard.adapters.torch.state.model import ModelState
 from procguard.arrays.dtensors import is_dtensor
 from procguard.errors import UsageError
 
@@ -19,16 +20,20 @@ ADDED_GROUPS_KEY = "added_groups"
 
 
 def register_parts(
-    manager: TrainingManager, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]
-) -> tuple[Any, list[str]]:
-    """Register the model and each optimizer as a part of the Manager's state.
+    manager: TrainingManager,
+    model: nn.Module,
+    optimizers: Sequence[torch.optim.Optimizer],
+    ranks: tuple[int, ...],
+) -> tuple[ModelState, list[str]]:
+    """Register the model, each optimizer and their attributes as parts of the Manager's state.
 
-    Return the optimizer or ``OptimizerList`` whose state is indexed by name, and the keys that it covers.
+    Return the ``ModelState`` that saves them in checkpoints, and the keys that it covers.
 
     A checkpoint indexes optimizer state by parameter name, which allows only one optimizer per parameter. If
     an optimizer shares parameters with an earlier one, its state is saved as a plain state dict.
     """
-    manager.register_plain_part("model", partial(_load_model, model), partial(_model_state, model))
+    # The model is loaded first, because an optimizer converts its state to the dtypes of the parameters.
+    manager.register_plain_part("model", lambda state: _load_model(saved, state), lambda: _model_state(saved))
     parameters = list(model.parameters())
     # A checkpoint saves the covered parts by parameter name, through ``ModelState``. For any other key, it
     # saves what the registered function returns, as a heal does for all keys.
@@ -53,26 +58,28 @@ def register_parts(
                 f"optimizer {number - 1} shares sharded parameters with an earlier one, which checkpoint_dir "
                 "cannot save; give each parameter to one optimizer"
             )
-    return named[0] if len(named) == 1 else OptimizerList(named), covered
+    saved = ModelState(model, named[0] if len(named) == 1 else OptimizerList(named), ranks)
+    manager._register_attributes(saved, optimizers)
+    return saved, covered
 
 
-def _model_state(model: nn.Module) -> dict[str, Any]:
+def _model_state(saved: ModelState) -> dict[str, Any]:
     """Return the model's state. Buffers are cloned, since a forward pass may run while a peer reads them."""
-    buffers = {id(buffer) for buffer in model.buffers()}
+    buffers = {id(buffer) for buffer in saved.model.buffers()}
+    values = saved.model.state_dict(keep_vars=True)
     state: dict[str, Any] = {"parameters": {}, "buffers": {}}
-    for name, value in model.state_dict(keep_vars=True).items():
+    for name, value in values.items():
         if id(value) in buffers:
             state["buffers"][name] = value.detach().clone()
         else:
             state["parameters"][name] = value
+    if changes := saved.changes_in(values):
+        state["changes"] = changes
     return state
 
 
-def _load_model(model: nn.Module, state: dict[str, Any]) -> None:
-    values = model.state_dict()  # ``load_state_dict`` needs the ``_metadata`` attribute of a real state dict
-    values.clear()
-    values.update(state["parameters"] | state["buffers"])
-    model.load_state_dict(values)
+def _load_model(saved: ModelState, state: dict[str, Any]) -> None:
+    saved.load_from_peer(state["parameters"] | state["buffers"], state.get("changes", {}))
 
 
 def _optimizer_state(
