@@ -124,6 +124,10 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         self._check_not_forked()
         return self._submit(Task(Payload(buffers, op, self._pool, step)), quorum_id)
 
+    def confirm(self, step: int) -> RingWork:
+        """See ``ProcessGroup.confirm``."""
+        return self.announce(InPlace(step, "sum", 0, [np.empty(0)]), None, None)
+
     def compare_checksums(self, checksum: int, step: int, timeout: timedelta) -> bool:
         """See ``ProcessGroup.compare_checksums``."""
         own = np.array([checksum], np.uint64).view(np.int64)

@@ -452,7 +452,8 @@ class StepDriver:
 
         An aborted NCCL kernel can look successful to its peers. The barrier confirms that all replicas have
         completed the same collectives. This backend must want it (``confirms_steps``), and the backends of
-        all members must support it (``checks_steps``).
+        all members must support it (``checks_steps``). The first step with a joining replica has it
+        too, because one that runs fewer collectives would commit alone, and its peers would heal from it.
         """
         try:
             for check in self._commit_checks:
@@ -460,7 +461,11 @@ class StepDriver:
         except UsageError as error:
             self._fail(current, UsageError(str(error)))
             raise
-        if not (current.has_reduced and self._pg.confirms_steps and self._formation.checks_steps):
+        if not (current.has_reduced and self._formation.checks_steps):
+            return
+        if not self._pg.confirms_steps and (
+            current.standing or not current.admits_a_replica(self.current_step())
+        ):
             return
         if self._plan().replica_world_size > 1 and current.error is None:
             try:

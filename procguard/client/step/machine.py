@@ -183,6 +183,12 @@ class Round:
     def seniority(self) -> Seniority | None:
         return Seniority(self.quorum, self.plan) if self.quorum and self.plan else None
 
+    def admits_a_replica(self, step: int) -> bool:
+        """Whether ``step`` is the first of a quorum in which a new process joins those that have trained."""
+        if self.quorum is None or self.plan is None or self.plan.step != step:
+            return False
+        return Seniority(self.quorum, self.plan).is_joining_step
+
     @property
     def has_own_mismatch(self) -> bool:
         """Whether the collectives did not match, and no member that began later has to answer for it."""

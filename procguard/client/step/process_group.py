@@ -109,7 +109,8 @@ class ProcessGroup(ABC):
 
         Without it, a replica that has run fewer collectives than its peers could commit alone.
 
-        Called only if ``confirms_steps`` is True and every replica's backend sets ``checks_steps``.
+        Called only if every replica's backend sets ``checks_steps``. Without ``confirms_steps``, it is called
+        only in the first step with a joining replica.
         """
         return None
 

@@ -42,6 +42,11 @@ class Seniority:
         return min(self._since) < inf
 
     @property
+    def is_joining_step(self) -> bool:
+        """Whether some members have committed a step, and others have not. All members agree on this."""
+        return self.has_trained_member and inf in self._since
+
+    @property
     def reference(self) -> Participant:
         """The member whose model, data and settings are the job's."""
 

@@ -23,6 +23,17 @@ STEPS = 10
 KILL_AT_STEP = 6
 
 
+IN_STATE_DICT = (
+    *(patterns.ConvertedTensors, patterns.ChangingBuffers, patterns.Pruned, patterns.PrunedPermanently),
+    *(patterns.Unfrozen, patterns.GlobalRng),
+)
+
+
+def options_for(pattern):
+    """The patterns in a model's tensors need no option."""
+    return {} if pattern in IN_STATE_DICT else {"restore_attributes": True}
+
+
 def compute_gradients(model, optimizer, step):
     random.seed(step)
     np.random.seed(step)
@@ -47,7 +58,9 @@ def train_plainly(pattern):
 
 def main(name, role):
     module = getattr(patterns, name)()
-    manager, model, optimizer, _ = prepare(module, module.optimizer(), None, min_replica_size=2)
+    manager, model, optimizer, _ = prepare(
+        module, module.optimizer(), None, min_replica_size=2, **options_for(type(module))
+    )
     for step in manager.steps(STEPS):
         compute_gradients(model, optimizer, step)
         if optimizer.step():

@@ -22,7 +22,13 @@ pytestmark = pytest.mark.slow
 
 
 def with_prepare(module, after_step, directory, scratch):
-    manager, model, optimizer, _ = prepare(module, module.optimizer(), None, checkpoint_dir=directory)
+    manager, model, optimizer, _ = prepare(
+        module,
+        module.optimizer(),
+        None,
+        checkpoint_dir=directory,
+        **pattern_replica.options_for(type(module)),
+    )
     try:
         for step in manager.steps(STEPS):
             optimizer.zero_grad()
@@ -51,7 +57,7 @@ def forkserver():
         yield forkserver
 
 
-# A heal never copies random numbers, which the last test checks.
+# A heal never copies random numbers, which a test below checks.
 @pytest.mark.subset("ConvertedTensors", "ChangingBuffers", "Pruned", "Teacher")
 @pytest.mark.parametrize("pattern", [pattern for pattern in PATTERNS if pattern is not OwnGenerators])
 def test_a_pattern_survives_a_heal(job, forkserver, patient_lighthouse, pattern):
@@ -69,9 +75,7 @@ def test_a_pattern_survives_a_heal(job, forkserver, patient_lighthouse, pattern)
     assert [replica.events_of("ended")[0]["weights"] for replica in replicas] == [expected] * 2
 
 
-def train(
-    directory, steps, *, before_step=lambda model, step: None, set_up=lambda model, manager: None, **options
-):
+def train(directory, steps, **options):
     """Train a model whose attribute ``scale`` halves in each step, and return the model."""
     module = nn.Linear(1, 1)
     module.scale = 1.0
@@ -79,9 +83,7 @@ def train(
     module.generator = torch.Generator().manual_seed(0)
     optimizer = torch.optim.SGD(module.parameters(), 0.1)
     manager, model, optimizer, _ = prepare(module, optimizer, None, checkpoint_dir=directory, **options)
-    set_up(module, manager)
-    while manager.current_step() < steps:
-        before_step(module, manager.current_step())
+    for _ in manager.steps(steps):
         optimizer.zero_grad()
         model(torch.rand(1, generator=module.generator)).backward()
         optimizer.step()
@@ -90,36 +92,34 @@ def train(
     return module
 
 
-def test_a_script_that_rebuilds_an_attribute_itself_keeps_its_result(tmp_path):
-    def rebuild(model, manager):
-        for _ in range(manager.current_step()):
-            model.scale /= 2
-
-    train(tmp_path, 3, set_up=rebuild)
-    assert train(tmp_path, 5, set_up=rebuild).scale == 1 / 32
+def test_by_default_a_resume_leaves_the_attributes_to_the_script(tmp_path):
+    train(tmp_path, 3)
+    assert train(tmp_path, 5).scale == 1 / 4
 
 
-def test_what_a_relaunch_sets_before_its_first_step_stays(tmp_path):
-    def begin_epoch(model, step):
-        model.epoch = step // 3
-
-    train(tmp_path, 6, before_step=begin_epoch, set_up=lambda model, _: setattr(model, "log", "first.txt"))
-    model = train(
-        tmp_path, 7, before_step=begin_epoch, set_up=lambda model, _: setattr(model, "log", "next.txt")
-    )
-    assert (model.epoch, model.log, model.scale) == (2, "next.txt", 1 / 128)
-
-
-@pytest.mark.parametrize(("may_differ", "scale"), [((), 1 / 16), (["own"], 1 / 2)])
-def test_another_replicas_state_replaces_no_generator_and_nothing_that_may_differ(
-    tmp_path, patient_lighthouse, may_differ, scale
-):
-    options = {"lighthouse_addr": patient_lighthouse, "job_id": tmp_path.name, "may_differ": may_differ}
+def test_another_replicas_state_replaces_no_generator_and_no_constant(tmp_path, patient_lighthouse):
+    options = {"lighthouse_addr": patient_lighthouse, "job_id": tmp_path.name, "restore_attributes": True}
     train(tmp_path, 3, replica_id="a", **options)
     model = train(tmp_path, 4, replica_id="b", **options)
     torch.rand(1, generator=(fresh := torch.Generator().manual_seed(0)))
-    assert model.constant == 4
-    assert model.scale == scale and torch.equal(model.generator.get_state(), fresh.get_state())
+    assert (model.scale, model.constant) == (1 / 16, 4)
+    assert torch.equal(model.generator.get_state(), fresh.get_state())
+
+
+def test_a_replica_can_unfreeze_a_layer_of_another_size_in_its_first_steps(patient_lighthouse, tmp_path):
+    module = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 9))
+    module[0].requires_grad_(False)
+    before = module[0].bias.item()
+    optimizer = torch.optim.SGD(module.parameters(), 0.1)
+    job = {"lighthouse_addr": patient_lighthouse, "job_id": tmp_path.name, "replica_id": "a"}
+    manager, model, optimizer, _ = prepare(module, optimizer, None, **job)
+    for _ in manager.steps(3):
+        optimizer.zero_grad()
+        model(torch.ones(1)).sum().backward()
+        optimizer.step()
+        module[0].requires_grad_(True)
+    manager.shutdown()
+    assert module[0].bias.item() != before
 
 
 @pytest.mark.parametrize("stop_at", [None, 3])
@@ -130,7 +130,9 @@ def test_the_code_at_the_top_of_an_epoch_counts_once(tmp_path, stop_at):
         module.batches = 0
         loader = torch.utils.data.DataLoader(torch.ones(2, 1))
         optimizer = torch.optim.SGD(module.parameters(), 0.1)
-        manager, model, optimizer, loader = prepare(module, optimizer, loader, checkpoint_dir=tmp_path)
+        manager, model, optimizer, loader = prepare(
+            module, optimizer, loader, checkpoint_dir=tmp_path, restore_attributes=True
+        )
         for _ in loader.epochs(epochs):
             module.scale /= 2
             module.batches = 0

@@ -105,8 +105,6 @@ class LoopDriver:
 
     def on_counted_loop(self) -> None:
         """Handle the start of a loop over ``steps()`` or ``loader.epochs()``."""
-        if self._manager._attributes is not None:
-            self._manager._attributes.loop_begins()
         # A restart would repeat the code between two training loops, such as a learning rate decay.
         if self._position.has_trained_outside_loop and self.can_restart:
             self._guesses.on_later_loop()

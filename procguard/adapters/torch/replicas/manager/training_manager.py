@@ -453,16 +453,13 @@ class TrainingManager(Manager):
         self._state.load_pending_parts()
 
     def _register_attributes(self, model: ModelState, optimizers: Sequence[Any]) -> None:
-        """Include the attributes that training changes in heals and checkpoints, if the job has either."""
-        if not (self.has_peers or self.has_checkpoints):
-            return
+        """Include the attributes that training changes in heals and checkpoints."""
         position = loop_of(self).position
         self._attributes = ModelAttributes(
             model,
             optimizers,
             self.replica_id() if self.has_peers else "",
             lambda: position.is_in_epoch,
-            accepts_peers=not self._options.may_differ,
             is_read_during_steps=self.use_async_quorum,
         )
         self.register_plain_part(ATTRIBUTES_PART, self._attributes.load, self._attributes.save)
@@ -505,6 +502,14 @@ class TrainingManager(Manager):
             self._checker.on_step_began(self._round, self._committed_step())
         if self.loop_state is not None:
             self.loop_state.step_began()
+
+    def finish_healing(self) -> None:
+        """See ``Manager.finish_healing``."""
+        try:
+            super().finish_healing()
+        except ProcGuardError:
+            self._secure_state()
+            raise
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """See ``Manager.should_commit``. It also waits until the last snapshot has been copied."""

@@ -24,8 +24,10 @@ def register_parts(
     model: nn.Module,
     optimizers: Sequence[torch.optim.Optimizer],
     ranks: tuple[int, ...],
+    *,
+    restore_attributes: bool,
 ) -> tuple[ModelState, list[str]]:
-    """Register the model, each optimizer and their attributes as parts of the Manager's state.
+    """Register the model and each optimizer as a part of the Manager's state.
 
     Return the ``ModelState`` that saves them in checkpoints, and the keys that it covers.
 
@@ -59,7 +61,8 @@ def register_parts(
                 "cannot save; give each parameter to one optimizer"
             )
     saved = ModelState(model, named[0] if len(named) == 1 else OptimizerList(named), ranks)
-    manager._register_attributes(saved, optimizers)
+    if restore_attributes:
+        manager._register_attributes(saved, optimizers)
     return saved, covered
 
 

@@ -60,6 +60,7 @@ def prepare(
     snapshot_buffers: int | None = None,
     check_outliers: bool | None = None,
     audit_every: int | None = None,
+    restore_attributes: bool = False,
     **manager_arguments: Any,
 ) -> tuple[TrainingManager, Any, Any, Any]:
     """Join a fault-tolerant job. Call on every rank, from the main thread.
@@ -114,6 +115,8 @@ def prepare(
             from unusual data. By default, a job with ``checkpoint_dir`` reports such steps, and repeats only
             those with a million times the usual norm.
         audit_every: compute one step in this many twice, and compare the gradients. Default: never.
+        restore_attributes: also heal and save the attributes of the models and optimizers that training
+            changes, as ``Checkpointer`` does. A replica that heals gets its peer's values.
         manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
             ``use_async_quorum=False``, ``check_state_every=1000``, ``on_nonfinite="exclude"`` and a
             ``timeout`` of 10 minutes. Use ``state_dict`` and ``load_state_dict`` for additional state, such
@@ -132,8 +135,8 @@ def prepare(
     # caller has set.
     passed = dict(locals())
     defaults = prepare.__kwdefaults__ or {}
-    given = {name: passed[name] for name in defaults if passed[name] != defaults[name]}
-    given.pop("scheduler_interval", None)
+    forwarded = [name for name in defaults if name not in ("scheduler_interval", "restore_attributes")]
+    given = {name: passed[name] for name in forwarded if passed[name] != defaults[name]}
     load = manager_arguments.pop("load_state_dict", None)
     save = manager_arguments.pop("state_dict", None)
     builder = ReplicaBuilder(given | manager_arguments)
@@ -161,7 +164,9 @@ def prepare(
     manager = builder.join(device, *with_plain_values(load, save), ["model.buffers", "model.changes"])
     try:
         whole = models[0] if len(models) == 1 else nn.ModuleList(models)
-        saved, covered = register_parts(manager, whole, optimizers, builder.all_ranks)
+        saved, covered = register_parts(
+            manager, whole, optimizers, builder.all_ranks, restore_attributes=restore_attributes
+        )
         elastic = None if loader is None else builder.loader(manager, loader)
         sampler = None if elastic is None else elastic.sampler
         # A script that loads its own data may give all replicas the same batches, which this check warns of.

@@ -122,6 +122,8 @@ class _LoadDetector:
     def __init__(self, optimizers: Sequence[Any]) -> None:
         self._optimizers = optimizers
         self._sample_after_step: tuple[int, list[torch.Tensor]] | None = None
+        self._sampled: list[torch.Tensor] = []
+        """The first and the last parameter that the last step has trained."""
         self._hooks = [optimizer.register_step_post_hook(self._record) for optimizer in self._optimizers]
         self._hooks += [optimizer.register_step_pre_hook(self._calibrate) for optimizer in self._optimizers]
         self._usual_change = _Change(0, 0.0)
@@ -132,7 +134,14 @@ class _LoadDetector:
             hook.remove()
 
     def _record(self, *arguments: object) -> None:
-        self._sample_after_step = None if torch.compiler.is_compiling() else self._sample()
+        if torch.compiler.is_compiling():
+            self._sample_after_step = None
+            return
+        parameters = parameters_of(*self._optimizers)
+        is_trained = attrgetter("requires_grad")
+        found = [next(filter(is_trained, ordered), None) for ordered in (parameters, reversed(parameters))]
+        self._sampled = [parameter for parameter in found if parameter is not None]
+        self._sample_after_step = self._sample(parameters)
 
     def _calibrate(self, *arguments: object) -> None:
         is_measurable = not torch.compiler.is_compiling() and self._sample_after_step is not None
@@ -159,20 +168,17 @@ class _LoadDetector:
         """Return the change since the last optimizer step."""
         assert self._sample_after_step is not None
         version_before, before = self._sample_after_step
-        version, now = self._sample()
+        version, now = self._sample(parameters_of(*self._optimizers))
         writes = version - version_before
-        kinds_before = [(tensor.dtype, tensor.device) for tensor in before]
-        if kinds_before != [(tensor.dtype, tensor.device) for tensor in now]:
+        kinds_before = [(tensor.dtype, tensor.device, tensor.shape) for tensor in before]
+        if kinds_before != [(tensor.dtype, tensor.device, tensor.shape) for tensor in now]:
             return _Change(writes, math.inf)
         moved = [(old - new).abs().nan_to_num(0.0).sum() for old, new in zip(before, now, strict=True)]
         return _Change(writes, float(sum(moved)))
 
-    def _sample(self) -> tuple[int, list[torch.Tensor]]:
+    def _sample(self, parameters: Sequence[torch.Tensor]) -> tuple[int, list[torch.Tensor]]:
         """Return the sum of the version counters, and a few values, which also reveal writes to ``.data``."""
-        parameters = parameters_of(*self._optimizers)
-        is_trained = attrgetter("requires_grad")
-        found = [next(filter(is_trained, ordered), None) for ordered in (parameters, reversed(parameters))]
-        ends = [local(parameter).detach() for parameter in found if parameter is not None]
+        ends = [local(parameter).detach() for parameter in self._sampled]
         values = [end.as_strided((min(SNAPSHOT_NUMEL, end.numel()),), (1,)).clone() for end in ends]
         return sum(map(internals.version_of, parameters)), values
 
