@@ -85,7 +85,7 @@ class AbortableGroup:
         # torchft 0.2.0 calls ``configure``. Later releases call ``reconfigure``, as PyTorch's groups have it.
         if hasattr(pg, "configure"):
             pg.configure = partial(self._configure, pg.configure)
-        else:
+        if hasattr(pg, "reconfigure"):
             pg.reconfigure = partial(self._reconfigure, pg.reconfigure)
         if isinstance(self._innermost, gloo_class):
             self._innermost._create_pg = partial(self.run_abortably, self._innermost._create_pg)

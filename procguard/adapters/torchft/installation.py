@@ -48,7 +48,9 @@ def _import_torchft() -> tuple[Any, Any, Any]:
         manager = import_module("torchft.manager")
         groups = import_module("torchft.process_group")
     except ImportError as error:
-        raise UsageError(f"torchft cannot be imported ({error}); pip install torchft") from None
+        raise UsageError(
+            f"torchft cannot be imported ({error}); pip install torchft-nightly, or the stable torchft"
+        ) from None
     wanted = {
         "torchft._torchft": (compiled, ("ManagerClient", "ManagerServer", "LighthouseServer")),
         "torchft.manager": (manager, ("Manager", "ManagerClient", "ManagerServer")),

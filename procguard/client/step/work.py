@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import concurrent.futures
 import math
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, InvalidStateError
@@ -65,21 +64,14 @@ class AwaitedFuture(Future[Any], ABC):
         super().__init__()
         self._timeout = timeout
         self._wait_context = wait_context
-        self._in_callbacks = threading.RLock()  # reentrant, because a callback may wait too
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block until the future is resolved and its callbacks have run.
-
-        As in torchft, return True even after a failure.
-        """
+        """Block until the future is resolved. As in torchft, return True even after a failure."""
         limit = self._timeout if timeout is None else require_timedelta("timeout", timeout)
         if self._is_pending():
             limit = self._await_own_device(limit)
             with self._wait_context():
                 self._await(limit)
-        # A future wakes its waiters before it runs its callbacks, which may still write the results.
-        if self._in_callbacks.acquire(timeout=limit.total_seconds()):
-            self._in_callbacks.release()
         return True
 
     def result(self, timeout: float | None = None) -> Any:
@@ -110,9 +102,8 @@ class AwaitedFuture(Future[Any], ABC):
 
     def _set_result_once(self, value: Any) -> None:
         """Ignore a second result, because completion can race with the timeout."""
-        if not self.done():
-            with self._in_callbacks, suppress(InvalidStateError):
-                self.set_result(value)
+        with suppress(InvalidStateError):
+            self.set_result(value)
 
 
 class WrappedFuture(AwaitedFuture):
@@ -182,11 +173,22 @@ class ManagedWork(AwaitedFuture):
         self._replace_buffers = replace_buffers
         self._has_failed = False
         self._convert = convert
+        self._converted: list[Any] = []
         work.get_future().add_done_callback(self._completed)
 
     def get_future(self) -> Any:
         """Return a future that resolves to the buffers, even after a failure."""
-        return self._convert(self, self._value)
+        future = self._convert(self, self._value)
+        if hasattr(future, "await_callbacks"):
+            self._converted.append(future)
+        return future
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        """Also wait for the callbacks of ``get_future().then()``, which may write results, as in torchft."""
+        super().wait(timeout)
+        for future in self._converted:
+            future.await_callbacks((timeout or self._timeout).total_seconds())
+        return True
 
     def synchronize(self) -> None:
         """Make the current CUDA stream wait for the operation, without blocking the host.

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import threading
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
@@ -18,6 +19,8 @@ class ManagedFuture(torch.futures.Future[Any]):
     def __init__(self, inner: Future[Any], devices: list[torch.device]) -> None:
         super().__init__(devices=devices)
         self._inner: Future[Any] | None = inner  # cleared on completion to break the reference cycle
+        self._settling_thread: int | None = None
+        self._has_settled = threading.Event()
         inner.add_done_callback(self._settle)
 
     def wait(self, *args: Any, **kwargs: Any) -> Any:
@@ -27,13 +30,21 @@ class ManagedFuture(torch.futures.Future[Any]):
                 inner.result()
         return super().wait(*args, **kwargs)
 
+    def await_callbacks(self, timeout_s: float) -> None:
+        """Wait until this future's callbacks have run. ``inner`` wakes its own waiters before that."""
+        if threading.get_ident() != self._settling_thread:
+            self._has_settled.wait(timeout_s)
+
     def _settle(self, inner: Future[Any]) -> None:
-        error = inner.exception()
-        if error is None:
-            self.set_result(inner.result())
-        else:
-            self.set_exception(error if isinstance(error, Exception) else RuntimeError(repr(error)))
-        self._inner = None
+        self._settling_thread = threading.get_ident()
+        try:
+            if (error := inner.exception()) is None:
+                self.set_result(inner.result())
+            else:
+                self.set_exception(error if isinstance(error, Exception) else RuntimeError(repr(error)))
+        finally:
+            self._inner = None
+            self._has_settled.set()
 
 
 def torch_future(inner: Future[Any], value: Any) -> ManagedFuture:

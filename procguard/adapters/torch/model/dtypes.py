@@ -10,6 +10,7 @@ with more steps must not inherit it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -22,6 +23,7 @@ CONVERTED_KEY = "converted_tensors"
 """The checkpoint entry with their names."""
 _PLAIN_TYPES = (torch.Tensor, nn.Parameter)
 """A subclass, such as a quantized weight, manages its own dtype."""
+_dtype_of = attrgetter("dtype")
 
 
 class DtypeChanges:
@@ -29,24 +31,22 @@ class DtypeChanges:
 
     Attributes:
         names: the converted tensors, as of the latest ``update`` or ``repeat``.
+        is_in_step: whether another step has begun since ``step_ended``.
     """
 
     def __init__(self, tensors: Mapping[str, torch.Tensor]) -> None:
         self._initial = {_unpruned(name): tensor.dtype for name, tensor in tensors.items()}
         self._after_step: list[torch.dtype] | None = None
-        self._is_in_step = False
+        self.is_in_step = False
         self.names: list[str] = []
 
-    def step_begins(self) -> None:
-        self._is_in_step = True
-
     def step_ended(self, parameters: Iterable[torch.Tensor]) -> None:
-        self._is_in_step = False
-        self._after_step = [parameter.dtype for parameter in parameters]
+        self.is_in_step = False
+        self._after_step = list(map(_dtype_of, parameters))
 
     def are_from_training(self, parameters: Iterable[torch.Tensor]) -> bool:
         """Return False if the script has converted the parameters after what may be its last step."""
-        return self._is_in_step or self._after_step == [parameter.dtype for parameter in parameters]
+        return self.is_in_step or self._after_step == list(map(_dtype_of, parameters))
 
     def update(self, tensors: Mapping[str, Any]) -> None:
         self.names = self.converted_in(tensors)

@@ -117,7 +117,7 @@ class ModelState:
 
     def step_begins(self) -> None:
         """Call this if the state is read at the start of a step, and not at the end of the one before."""
-        self._dtypes.step_begins()
+        self._dtypes.is_in_step = True
 
     def step_ended(self) -> None:
         self._dtypes.step_ended(self._tree.parameters.values())

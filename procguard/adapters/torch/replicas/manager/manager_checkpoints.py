@@ -63,11 +63,11 @@ class ManagerCheckpoints:
     """The snapshots and checkpoints of one rank.
 
     The constructor resumes from the newest intact state. It is a collective. ``joined`` has the options
-    with which the Manager has joined the job.
+    with which the Manager has joined the job. ``before_failed_exit`` is called before the checkpoints of a
+    failed script are closed.
 
     Attributes:
         is_open: False after the final checkpoint.
-        before_failed_exit: called before a failed script's checkpoints are closed.
     """
 
     def __init__(
@@ -78,13 +78,15 @@ class ManagerCheckpoints:
         options: CheckpointOptions,
         state: ManagerState,
         awaits_quorum: Callable[[], bool],
+        *,
+        before_failed_exit: Callable[[], None],
     ) -> None:
         self._manager = manager
         self._membership = membership
         self._awaits_quorum = awaits_quorum
         self.state = state
         self.is_open = True
-        self.before_failed_exit: Callable[[], None] = lambda: None
+        self._before_failed_exit = before_failed_exit
         self._pid = os.getpid()
         self._savable = _Savable.LIVE_STATE
         self._is_writer = True
@@ -165,6 +167,7 @@ class ManagerCheckpoints:
         ``is_outvoted`` means that this replica's state differs from that of most replicas.
         """
         self.state.model.step_ended()
+        has_peers = self._manager.has_peers
         if committed:
             # An outvoted replica is the writer only if no healthy one is left. Until then, a restart of the
             # whole job must not find its state.
@@ -172,11 +175,12 @@ class ManagerCheckpoints:
             self._has_lost_peer = False
             self._is_writer = is_writer
             self.ctrl_c.step_ended()
-            if self._manager.has_peers and not self._membership.group_rank:
+            if has_peers and not self._membership.group_rank:
                 self._save_if_only_copy()
             # Report lost steps if the job has continued from an earlier step than this replica had reached.
-            report_rollback(self._step_before_restart, self.state.step - 1)
-            self._step_before_restart = 0
+            if self._step_before_restart:
+                report_rollback(self._step_before_restart, self.state.step - 1)
+                self._step_before_restart = 0
         # Ranks notice Ctrl-C at different times, so they vote in order to stop after the same step.
         wants_stop = self.ctrl_c.is_pending and not self._is_single_rank
         if committed and self._savable is _Savable.WITHHELD:
@@ -184,7 +188,7 @@ class ManagerCheckpoints:
         else:
             step = self.state.step if committed else None
             self.snapshots.vote(step, is_writer=self._is_writer, wants_stop=wants_stop)
-        if self._manager.has_peers:
+        if has_peers:
             status = self.snapshots.status()
             is_failing = status.error is not None
             self._membership.status.write_checkpoint_info(
@@ -255,7 +259,7 @@ class ManagerCheckpoints:
         if not self.is_open:
             return
         if has_failed and not self.ctrl_c.is_urgent:
-            self.before_failed_exit()
+            self._before_failed_exit()
         self.is_open = False
         # With None, only an existing snapshot is written.
         step = self.state.step if self._savable is _Savable.LIVE_STATE else None

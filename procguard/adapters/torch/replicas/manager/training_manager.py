@@ -391,10 +391,15 @@ class TrainingManager(Manager):
         assert self._checkpoint_options is not None and self._checkpoints is None
         state.attach(self._state, self.replica_id(), self._options.may_differ)
         self._checkpoints = ManagerCheckpoints(
-            self, self._membership, self._joined_with, self._checkpoint_options, state, self._awaits_quorum
+            self,
+            self._membership,
+            self._joined_with,
+            self._checkpoint_options,
+            state,
+            self._awaits_quorum,
+            # An asynchronous quorum can also fail in the backward pass, where the state cannot be read.
+            before_failed_exit=self._secure_state,
         )
-        # An asynchronous quorum can also fail in the backward pass, where the state cannot be read.
-        self._checkpoints.before_failed_exit = self._secure_state
         self._state_replaced()
 
     @property
@@ -489,8 +494,8 @@ class TrainingManager(Manager):
         self._driver.before_step()
         if self._attributes is not None:
             self._attributes.step_begins()
-        if self._saving:
-            self._saving.before_step()
+        if saving := self._saving:
+            saving.before_step()
         try:
             super().start_quorum(allow_heal, shrink_only, timeout)
         except ProcGuardError:
@@ -513,8 +518,8 @@ class TrainingManager(Manager):
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """See ``Manager.should_commit``. It also waits until the last snapshot has been copied."""
-        if self._saving:
-            self._saving.before_commit()
+        if saving := self._saving:
+            saving.before_commit()
         self._driver.before_commit()
         try:
             commits = super().should_commit(timeout)
@@ -531,8 +536,8 @@ class TrainingManager(Manager):
         self._driver.on_step_ended(committed=commits)
         if self._attributes is not None:
             self._attributes.step_ended()
-        if self._saving:
-            self._saving.on_step_ended(
+        if saving := self._saving:
+            saving.on_step_ended(
                 committed=commits,
                 # Rank 0 of the election writes. A replica is *outvoted* if its state differs from the
                 # majority's.
