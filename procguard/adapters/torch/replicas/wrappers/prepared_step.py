@@ -141,7 +141,7 @@ class PreparedStep:
 
     def _check_mismatch(self) -> None:
         """Raise on repeated mismatches. Discarding them would silently skip an optimizer's updates."""
-        if len(self.optimizers) > 1 and self._manager._round.has_own_mismatch:
+        if len(self.optimizers) > 1 and (current := self._manager._round) and current.has_own_mismatch:
             # A commit does not reset the count, because replicas that choose their optimizers independently
             # still agree in many steps.
             self._mismatches += 1
