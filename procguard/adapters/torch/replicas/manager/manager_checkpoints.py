@@ -79,7 +79,7 @@ class ManagerCheckpoints:
         state: ManagerState,
         awaits_quorum: Callable[[], bool],
         *,
-        before_failed_exit: Callable[[], None],
+        before_failed_exit: Callable[[], None] = lambda: None,
     ) -> None:
         self._manager = manager
         self._membership = membership

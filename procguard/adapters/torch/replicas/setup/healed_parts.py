@@ -23,19 +23,19 @@ def register_parts(
     manager: TrainingManager,
     model: nn.Module,
     optimizers: Sequence[torch.optim.Optimizer],
-    ranks: tuple[int, ...],
     *,
-    restore_attributes: bool,
-) -> tuple[ModelState, list[str]]:
+    restore_attributes: bool = False,
+) -> tuple[Any, list[str]]:
     """Register the model and each optimizer as a part of the Manager's state.
 
-    Return the ``ModelState`` that saves them in checkpoints, and the keys that it covers.
+    Return the optimizer or ``OptimizerList`` whose state is indexed by name, and the keys that it covers.
 
     A checkpoint indexes optimizer state by parameter name, which allows only one optimizer per parameter. If
     an optimizer shares parameters with an earlier one, its state is saved as a plain state dict.
     """
+    weights = ModelState(model, OptimizerList([]), replicated_ranks=())
     # The model is loaded first, because an optimizer converts its state to the dtypes of the parameters.
-    manager.register_plain_part("model", lambda state: _load_model(saved, state), lambda: _model_state(saved))
+    manager.register_plain_part("model", partial(_load_model, weights), partial(_model_state, weights))
     parameters = list(model.parameters())
     # A checkpoint saves the covered parts by parameter name, through ``ModelState``. For any other key, it
     # saves what the registered function returns, as a heal does for all keys.
@@ -60,29 +60,28 @@ def register_parts(
                 f"optimizer {number - 1} shares sharded parameters with an earlier one, which checkpoint_dir "
                 "cannot save; give each parameter to one optimizer"
             )
-    saved = ModelState(model, named[0] if len(named) == 1 else OptimizerList(named), ranks)
     if restore_attributes:
-        manager._register_attributes(saved, optimizers)
-    return saved, covered
+        manager._register_attributes(weights, optimizers)
+    return named[0] if len(named) == 1 else OptimizerList(named), covered
 
 
-def _model_state(saved: ModelState) -> dict[str, Any]:
+def _model_state(weights: ModelState) -> dict[str, Any]:
     """Return the model's state. Buffers are cloned, since a forward pass may run while a peer reads them."""
-    buffers = {id(buffer) for buffer in saved.model.buffers()}
-    values = saved.model.state_dict(keep_vars=True)
+    buffers = {id(buffer) for buffer in weights.model.buffers()}
+    values = weights.model.state_dict(keep_vars=True)
     state: dict[str, Any] = {"parameters": {}, "buffers": {}}
     for name, value in values.items():
         if id(value) in buffers:
             state["buffers"][name] = value.detach().clone()
         else:
             state["parameters"][name] = value
-    if changes := saved.changes_in(values):
+    if changes := weights.changes_in(values):
         state["changes"] = changes
     return state
 
 
-def _load_model(saved: ModelState, state: dict[str, Any]) -> None:
-    saved.load_from_peer(state["parameters"] | state["buffers"], state.get("changes", {}))
+def _load_model(weights: ModelState, state: dict[str, Any]) -> None:
+    weights.load_from_peer(state["parameters"] | state["buffers"], state.get("changes", {}))
 
 
 def _optimizer_state(

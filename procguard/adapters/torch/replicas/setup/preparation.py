@@ -33,6 +33,7 @@ from procguard.adapters.torch.replicas.wrappers.prepared import (
     unknown_parameter_error,
 )
 from procguard.adapters.torch.replicas.wrappers.prepared_step import PreparedStep
+from procguard.adapters.torch.state.model import ModelState
 from procguard.arrays.dtensors import local
 from procguard.client.step.train_state import DEFAULT_PART
 from procguard.errors import UsageError
@@ -164,8 +165,8 @@ def prepare(
     manager = builder.join(device, *with_plain_values(load, save), ["model.buffers", "model.changes"])
     try:
         whole = models[0] if len(models) == 1 else nn.ModuleList(models)
-        saved, covered = register_parts(
-            manager, whole, optimizers, builder.all_ranks, restore_attributes=restore_attributes
+        saved_optimizer, covered = register_parts(
+            manager, whole, optimizers, restore_attributes=restore_attributes
         )
         elastic = None if loader is None else builder.loader(manager, loader)
         sampler = None if elastic is None else elastic.sampler
@@ -189,6 +190,7 @@ def prepare(
         # ``DEFAULT_PART`` holds the script's ``state_dict`` argument. All other parts so far are ProcGuard's.
         manager.own_parts = set(manager.registered_keys()) - {DEFAULT_PART}
         epoch = None if sampler is None else partial(getattr, sampler, "epoch")
+        saved = ModelState(whole, saved_optimizer, builder.all_ranks)
         # ``saved`` already checkpoints the ``covered`` parts. Mapping them to None prevents a second copy.
         state = ManagerState(saved, sampler, dict.fromkeys(covered))
         builder.start(manager, state, optimizers, sorted(manager.own_parts), epoch, may_stay_open=True)
