@@ -3,6 +3,7 @@
 - torchft's native client and server classes are replaced with ProcGuard's, in every loaded torchft module.
 - ``Manager.__init__`` also registers the rank with the lighthouse (the quorum server), on the main thread.
 - When a peer fails, the Manager's process group is aborted, even if it is still connecting to the store.
+- An aborted all-reduce only discards the step of torchft's DDP, which in 0.2.0 would raise in ``backward``.
 
 Call ``install()`` before any ``from torchft import ...``, which would bind the original classes.
 """
@@ -39,6 +40,8 @@ def install() -> None:
     _set_env_defaults(os.environ)
     _replace_classes(compiled)
     _wrap_manager(manager.Manager, groups)
+    if ddp := sys.modules.get("torchft.ddp"):
+        _wrap_comm_hook(ddp.DistributedDataParallel)
     setattr(manager.Manager, _PATCHED_ATTRIBUTE, True)
 
 
@@ -102,6 +105,27 @@ def _wrap_manager(manager: Any, groups: Any) -> None:
 
     manager.__init__ = __init__
     manager.shutdown = shutdown
+
+
+def _wrap_comm_hook(ddp: Any) -> None:
+    from torch.futures import Future
+
+    original: Callable[..., Any] | None = getattr(ddp, "_comm_hook", None)
+    if original is None:
+        return
+
+    @functools.wraps(original)  # DDP checks the annotations of a hook
+    def comm_hook(state: Any, bucket: Any, *arguments: Any, **kwargs: Any) -> Any:
+        try:
+            return original(state, bucket, *arguments, **kwargs)
+        except (AssertionError, AttributeError):  # the hook expects the future of a successful all-reduce
+            if not state.errored():
+                raise
+        unreduced: Future[Any] = Future()
+        unreduced.set_result(bucket.buffer())
+        return unreduced
+
+    ddp._comm_hook = staticmethod(comm_hook)
 
 
 def _set_env_defaults(environ: MutableMapping[str, str]) -> None:

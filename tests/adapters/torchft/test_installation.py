@@ -193,3 +193,20 @@ def test_every_exported_class_has_an_args_docstring_and_unknown_names_raise_attr
         assert "Args:" in str(getattr(adapter, name).__doc__), name
     with pytest.raises(AttributeError, match="has no attribute 'Lighthouse'"):
         _ = adapter.Lighthouse
+
+
+@needs_torch
+@pytest.mark.parametrize("error", [None, RuntimeError("aborted")])
+def test_ddps_hook_raises_only_if_the_step_has_not_failed(fake_torchft, monkeypatch, error):
+    def comm_hook(state, bucket):
+        raise AssertionError("no future")
+
+    ddp = type("DistributedDataParallel", (), {"_comm_hook": staticmethod(comm_hook)})
+    monkeypatch.setitem(sys.modules, "torchft.ddp", SimpleNamespace(DistributedDataParallel=ddp))
+    installation.install()
+    arguments = SimpleNamespace(errored=lambda: error), SimpleNamespace(buffer=lambda: "gradients")
+    if error:
+        assert ddp._comm_hook(*arguments).wait() == "gradients"
+    else:
+        with pytest.raises(AssertionError, match="no future"):
+            ddp._comm_hook(*arguments)
