@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
@@ -18,7 +19,7 @@ atexit.register(teardown.skip_collection_after_exception)
 
 @pytest.mark.parametrize(("ending", "last_lines"), [("", []), ("raise KeyError(1)", ["KeyError: 1"])])
 def test_nothing_follows_the_scripts_own_output(ending, last_lines):
-    ran = subprocess.run(
-        [sys.executable, "-c", WARM_WORKER + ending], capture_output=True, text=True, check=False
-    )
+    command = [sys.executable, "-c", WARM_WORKER + ending]
+    variables = os.environ | {"TEST_QUICK_START": ""}  # it changes the exit too
+    ran = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
     assert ran.stderr.splitlines()[-1:] == last_lines
