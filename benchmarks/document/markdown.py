@@ -4,7 +4,7 @@
 ``{{benchmark; case}}`` becomes one result. Append ``; members`` or ``; unit`` if the name is ambiguous.
 ``{{benchmark; case; #}}`` omits the unit, for a table that has it in a heading.
 ``{{benchmark; *}}`` becomes a table of all cases.
-``{{goals; target; ...}}`` becomes a table of the named targets and of every missed one, from all reports.
+``{{goals; target; ...}}`` becomes a table of every missed target and the named ones, from all reports.
 """
 
 from __future__ import annotations
@@ -93,10 +93,11 @@ def _goals(reports: Sequence[Json], featured: Sequence[str]) -> str:
         raise LookupError(f"no report has the targets {sorted(unknown)}; update the template")
     met = [(name, target) for name, target in targets if target["met"]]
     missed = [(name, target) for name, target in targets if not target["met"]]
-    shown = [(name, target) for name, target in met if target["name"] in featured] + missed
+    shown = missed + [(name, target) for name, target in met if target["name"] in featured]
     return "\n".join(
         [
-            f"ProcGuard meets {len(met)} of its {len(targets)} goals. Here are key ones, and every miss:",
+            f"ProcGuard meets {len(met)} of its {len(targets)} goals.",
+            "The table has every miss, followed by key goals that are met.",
             "",
             "| Benchmark | Goal | Result |",
             "|---|---|---|",
