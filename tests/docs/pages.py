@@ -11,5 +11,9 @@ def text_of(page: str) -> str:
     return (REPOSITORY / page).read_text(encoding="utf-8")
 
 
-def code_blocks(page: str, language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```", text_of(page), re.DOTALL | re.MULTILINE)
+def code_blocks(page: str, language: str, *, before: str | None = None) -> list[str]:
+    """Return the page's blocks in this language, or only those above the heading ``before``."""
+    text = text_of(page)
+    if before is not None:
+        text = text[: text.index(f"\n{before}\n")]
+    return re.findall(rf"^```{language}\n(.*?)^```", text, re.DOTALL | re.MULTILINE)

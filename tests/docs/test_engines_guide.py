@@ -73,7 +73,7 @@ def ignite_script(reach):
 @pytest.mark.filterwarnings("ignore")
 def test_an_ignite_engine_resumes_exactly_after_a_crash_at_every_place(tmp_path, monkeypatch):
     monkeypatch.setenv("PROCGUARD_CHECKPOINT_DIR", str(tmp_path))
-    (recipe,) = (block for block in code_blocks("docs/guides/epoch-loops.md", "python") if "Events" in block)
+    (recipe,) = (block for block in code_blocks("docs/guides/recipes.md", "python") if "Events" in block)
     expected, visits = [], []
     plain = ignite_script(expected.append)
     plain["trainer"].run(plain["loader"], max_epochs=3)
@@ -125,7 +125,7 @@ main()
 def test_a_hydra_job_logs_each_step_once_in_one_directory(job, changes_directory):
     pytest.importorskip("hydra")
     pytest.importorskip("lightning")
-    (recipe,) = (block for block in code_blocks("docs/guides/epoch-loops.md", "bash") if "hydra" in block)
+    (recipe,) = (block for block in code_blocks("docs/guides/recipes.md", "bash") if "hydra" in block)
     options, arguments = recipe.removeprefix("procguard-run --nproc-per-node 8").split("train.py")
     arguments = [*arguments.split(), f"hydra.job.chdir={changes_directory}"]
     output = job.launch(HYDRA_SCRIPT, *options.split(), arguments=arguments).finish()

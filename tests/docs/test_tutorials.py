@@ -34,7 +34,9 @@ def test_tutorial_job_resumes_after_a_worker_is_killed_and_prints_the_documented
 ):
     pytest.importorskip(package)
     page = f"docs/getting-started/{name}.md"
-    (script,), (launch, kill), (excerpt,) = (code_blocks(page, each) for each in ("python", "bash", "text"))
+    (script,), (launch, kill), (excerpt,) = (
+        code_blocks(page, each, before="## Use your own script") for each in ("python", "bash", "text")
+    )
     script, count = re.subn(r"(?m)^STEPS = \d+$", f"STEPS = {steps}", script)
     assert count == 1
     (tmp_path / "train.py").write_text(script)

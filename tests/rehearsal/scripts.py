@@ -66,7 +66,7 @@ with Checkpointer(out, model, optimizer) as checkpointer:
 np.savez(out / "weights.npz", first=model[0].weight.detach().numpy())
 """
 (ITERATOR_RECIPE,) = (
-    block for block in code_blocks("docs/guides/epoch-loops.md", "python") if "next(iterator)" in block
+    block for block in code_blocks("docs/guides/recipes.md", "python") if "next(iterator)" in block
 )
 ITERATOR = f"""
 from lightning.fabric import Fabric
