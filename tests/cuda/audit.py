@@ -9,8 +9,12 @@ from __future__ import annotations
 import os
 
 import pytest
+import torch
 
 VARIABLE = "CUDA_EMULATOR_AUDIT"
+GLOO_THREAD = "ProcessGroupGloo7runLoop"
+"""Part of a mangled name in a native stack."""
+GLOO_BUG = "before PyTorch 2.16, a script's Gloo group opens a context on GPU 0, also with plain DDP"
 
 
 def take_findings(directory):
@@ -21,6 +25,14 @@ def take_findings(directory):
             findings += log.read_text()
         log.unlink()
     return findings
+
+
+def expect_contexts_of_gloo(directory):
+    """End a test whose script has used Gloo for CUDA tensors. Where it applies, the failure is strict."""
+    if torch.__version__ < "2.16":
+        findings = take_findings(directory)
+        assert findings.count(" on GPU ") == findings.count(GLOO_THREAD) > 0, findings
+        pytest.xfail(GLOO_BUG)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from tests.adapters.torch import reference
+from tests.cuda import audit
 from tests.cuda.programs import GLOBAL_BATCH
 
 
@@ -56,12 +57,16 @@ ORDERED = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
     ],
     ids=lambda options: "-".join([options["mode"], *list(options)[1:]]),
 )
-def test_weights_match_single_process_training_after_a_replica_is_killed_and_rejoins(job, options):
+def test_weights_match_single_process_training_after_a_replica_is_killed_and_rejoins(
+    job, options, audit_directory
+):
     results = kill_and_rejoin(job, "kill_and_rejoin", **options)
     assert_weights(results, results[0]["steps"], 1e-2 if "bf16" in options["mode"] else 1e-5)
     assert not any(each["diverged"] for each in results)
     if "scaled" in options:
         assert {each["scale"] for each in results} == {4 << results[0]["steps"] // 2}
+    if options.get("backend") == "gloo":
+        audit.expect_contexts_of_gloo(audit_directory)
 
 
 @pytest.mark.parametrize("mode", ["plain", "fsdp", "fsdp-offload"])

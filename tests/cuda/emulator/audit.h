@@ -2,6 +2,7 @@
 #pragma once
 
 #include <dlfcn.h>
+#include <execinfo.h>
 #include <fcntl.h>
 #include <pthread.h>
 #include <unistd.h>
@@ -32,7 +33,7 @@ inline bool is_background_thread() {
   return std::strncmp(name, "pt_", 3) != 0;
 }
 
-// Appends a finding, with the calling thread's Python stack if this interpreter can print one.
+// Appends a finding, with the calling thread's Python stack, or else its native stack.
 inline void record_finding(const char* finding, int device) {
   const char* directory = std::getenv("CUDA_EMULATOR_AUDIT");
   if (!directory) return;
@@ -42,7 +43,12 @@ inline void record_finding(const char* finding, int device) {
   if (log < 0) return;
   dprintf(log, "%s on GPU %d\n", finding, device);
   auto* dump = python_function<void(int, void*)>("_Py_DumpTraceback");
-  if (dump && python_thread_state()) dump(log, python_thread_state());
+  if (dump && python_thread_state()) {
+    dump(log, python_thread_state());
+  } else {
+    void* frames[32];
+    backtrace_symbols_fd(frames, backtrace(frames, 32), log);
+  }
   close(log);
 }
 

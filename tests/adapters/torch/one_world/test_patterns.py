@@ -83,6 +83,8 @@ def with_transformers(model, after_step, directory, scratch):
 
 def run(front_end, pattern, directory, scratch, stop_at=None):
     """Return the weights, and the steps that were trained."""
+    if front_end is with_lightning:
+        pytest.importorskip("lightning")  # its import draws random numbers, so it must precede the seed
     model, steps = pattern(), []
 
     def after_step(step, get_stoppable):
