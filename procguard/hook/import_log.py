@@ -18,10 +18,12 @@ from __future__ import annotations
 
 import os
 import sys
+import time
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from .locations import is_installed
+from .distributions import is_installed_module
 from .patches import defining_module, foreign_code
 
 if TYPE_CHECKING:
@@ -66,11 +68,22 @@ class ImportLog:
         self._preloaded = {*sys.modules, "distutils"}  # setuptools provides its own copy under that name
         self._process_state = _process_state()
         self._finders = {id(finder): finder for finder in sys.meta_path}
+        self.seconds: dict[str, float] = {}
+        """The time that imports have taken, by package. It lacks the time after an import's last lookup."""
+        self._looked_up_at = time.monotonic()
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, paths: object = None, target: object = None) -> None:
         with parts.STANDBY:
+            self._count_time()
             self._record(name)
+
+    def _count_time(self) -> None:
+        now = time.monotonic()
+        importer, _ = next(_imports_in_progress(), ("", ""))
+        if package := importer.partition(".")[0]:
+            self.seconds[package] = self.seconds.get(package, 0.0) + now - self._looked_up_at
+        self._looked_up_at = now
 
     def _record(self, name: str) -> None:
         if self._detect_seed() or self._raw_environment() != self._last_environment or sys.path != self._path:
@@ -116,7 +129,7 @@ class ImportLog:
         positions = {}
         for name, index in self._entries.copy().items():
             file = file_of(name)
-            if file and is_installed(file) and name not in STARTUP_MODULES:
+            if file and is_installed_module(name, file) and name not in STARTUP_MODULES:
                 modules.append([name, file, index])
             elif is_user_code(name):
                 own.add(name)
@@ -223,14 +236,17 @@ def _line_of_script() -> int:
     return 0
 
 
-def _is_importing_package() -> bool:
+def _imports_in_progress() -> Iterator[tuple[str, str]]:
+    """Yield the name and the file of each module that this thread is importing, the innermost first."""
     frame: Any = sys._getframe()
     while frame is not None:
-        is_import = frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") != "__main__"
-        if is_import and is_installed(frame.f_code.co_filename):
-            return True
+        if frame.f_code.co_name == "<module>" and (name := frame.f_globals.get("__name__")) != "__main__":
+            yield str(name), frame.f_code.co_filename
         frame = frame.f_back
-    return False
+
+
+def _is_importing_package() -> bool:
+    return any(is_installed_module(name, file) for name, file in _imports_in_progress())
 
 
 def environment_diff(before: dict[str, str], after: dict[str, str]) -> dict[str, str | None]:
@@ -251,6 +267,6 @@ def is_user_code(name: str) -> bool:
     file = file_of(name)
     return (
         bool(file)
-        and not is_installed(file)
+        and not is_installed_module(name, file)
         and not name.startswith((GENERATED_MODULE_PREFIX, "_procguard_hook"))
     )

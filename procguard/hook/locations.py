@@ -21,11 +21,17 @@ def is_installed(path: str) -> bool:
     return path.startswith(_PROCGUARD) or bool(_INSTALLED.search(path))
 
 
-def unlisted_package(path: str, patterns: Iterable[str]) -> str:
-    """Return the name of the package in ``site-packages`` that contains ``path``, unless it is allowlisted.
+def unlisted_package(path: str, patterns: Iterable[str], module: str = "") -> str:
+    """Return the name of the installed package that contains ``path``, unless it is allowlisted.
 
     ``patterns`` is the allowlist of packages that a warm restart may preload, with globs such as ``torch*``.
-    Returns an empty string for allowlisted packages and for files outside ``site-packages``.
+    Outside ``site-packages``, the path does not show the package, so it is taken from the name ``module``.
+    Returns an empty string for allowlisted packages and for the standard library.
     """
-    match = _PACKAGE.match(path)
-    return match[1] if match and not any(fnmatchcase(match[1], pattern) for pattern in patterns) else ""
+    if match := _PACKAGE.match(path):
+        package = match[1]
+    elif path and not is_installed(path):
+        package = module.partition(".")[0]
+    else:
+        return ""
+    return "" if any(fnmatchcase(package, pattern) for pattern in patterns) else package

@@ -140,6 +140,8 @@ class Monitor:
                 channel.send(connection, self._waits.take())
             elif request == "stacks":
                 channel.send(connection, [self._inspector.batches_loaded(), self._inspector.thread_stacks()])
+            elif request == "import time":
+                channel.send(connection, self._imports.seconds.copy() if self._imports else {})
             elif self._imports and not parts.STANDBY.has_failed:  # an incomplete log is not safe to repeat
                 imports = self._imports
                 channel.send(connection, imports.count if request == "import count" else imports.report())

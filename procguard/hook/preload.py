@@ -34,6 +34,7 @@ from functools import wraps
 from itertools import takewhile
 from typing import Any
 
+from .distributions import is_installed_module
 from .import_log import SEEDED_KEY, STANDARD_LIBRARY, SYS_PATH_KEY, environment_diff, file_of, is_user_code
 from .locations import unlisted_package
 from .side_effects import SideEffects, find_module_files
@@ -316,7 +317,7 @@ class Preloader:
         finally:
             if name in self._user_modules or is_user_code(name):
                 self._mark_current_unsafe("is your own code, but an installed package imports it")
-            elif importer and (unlisted := unlisted_package(file_of(name), self._packages)):
+            elif importer and (unlisted := self._unlisted_package(name)):
                 reason = f"{importer} imports {unlisted}, which is not known to be safe (see --preload)"
                 self._unsafe.setdefault(name, reason)
             self._unchecked.append(name)
@@ -326,6 +327,10 @@ class Preloader:
                 self._block_cuda()
             self._record_new_resources()
             self._importing.pop()
+
+    def _unlisted_package(self, name: str) -> str:
+        file = file_of(name)
+        return unlisted_package(file, self._packages, name) if is_installed_module(name, file) else ""
 
     def _import_statement(
         self,

@@ -561,6 +561,8 @@ class GroupLoop:
             self._machine.observed = self._machine.observed._replace(
                 is_on_trial=warm.policy.is_on_trial, warm_difference=warm.facts.difference
             )
+            if remark := warm.take_remark():
+                self._console.explain_slow_restart(remark)
 
     def _fail_if_versions_conflict(self) -> None:
         if self._recovery and (conflict := self._recovery.check_mixed_versions()):

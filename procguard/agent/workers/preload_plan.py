@@ -117,7 +117,7 @@ class Plan:
             for name, file, index in report["modules"]:
                 if name in self._modules:
                     continue
-                if package := unlisted_package(file, self._packages):
+                if package := unlisted_package(file, self._packages, name):
                     self.unlisted[package] = None
                 else:
                     self._modules[name] = file, report["changes"][index]
@@ -134,13 +134,19 @@ class Plan:
         for position, (name, _, _) in enumerate(report["modules"]):
             if name in ORDER_SENSITIVE_PACKAGES:
                 yield Patch(f"{name} must be imported first"), position
+        # The worker has recognized these by their metadata, wherever they are.
+        installed = {*self._modules, *(name for name, _, _ in report["modules"])}
         for module, file, source, source_file, position in report.get("patches", ()):
             # ``module`` holds a function or class that ``source`` has defined.
-            is_own_package = source.partition(".")[0] in ("__main__", *self._user_modules)
-            is_own = is_own_package or not is_installed(source_file)
-            standby_lacks_source = is_own or unlisted_package(source_file, self._packages)
-            if standby_lacks_source and not unlisted_package(file, self._packages):
+            is_own = self.is_own(source) or not (source in installed or is_installed(source_file))
+            standby_lacks_source = is_own or unlisted_package(source_file, self._packages, source)
+            if standby_lacks_source and not unlisted_package(file, self._packages, module):
                 yield Patch(f"{module} contains code from {source}", module), position
+
+    def is_own(self, module: str) -> bool:
+        """Return whether a module belongs to the script or to one of the user's packages."""
+        package = module.partition(".")[0]
+        return package == "__main__" or package in self._user_modules
 
     def add_nodes(self, nodes: Sequence[NodeImports]) -> dict[str, str]:
         """Merge other nodes' imports into the plan. Return the variables on which all their workers agree."""

@@ -17,6 +17,7 @@ import json
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -25,6 +26,7 @@ from typing import Any
 import psutil
 
 from procguard import hook
+from procguard.agent.workers import slow_restarts
 from procguard.agent.workers.hook import STARTUP_DIRECTORY, WorkerHook, query_hook
 from procguard.agent.workers.preload_plan import NodeImports, Plan
 from procguard.agent.workers.processes import WorkerStart
@@ -82,6 +84,7 @@ class Standby:
     Attributes:
         duty: whether to import, pause, or free the memory. The agent's thread sets it from ``warm_policy``.
         has_forked: whether any worker of the current attempt is warm.
+        remark: explains the first restart that a lasting cause has made slow.
     """
 
     def __init__(
@@ -94,6 +97,7 @@ class Standby:
     ) -> None:
         self.duty = Duty.PAUSE if is_default else Duty.IMPORT
         self.has_forked = False
+        self.remark = ""
         self._is_default = is_default
         self._level = logging.INFO if is_default else logging.WARNING
         self._command = command
@@ -108,6 +112,13 @@ class Standby:
         self._plan: Plan | None = None
         self._process: StandbyProcess | None = None
         self._cold_start_reason = "the workers exited before their imports were known"
+        self._cold_start_fix = ""
+        """What the user can do about that reason. It is empty if the reason will pass."""
+        self._cold_cause = ""
+        """The reason with its fix, if that has made the current attempt cold."""
+        self._restarted_at: float | None = None
+        self._restart_s: float | None = None
+        """How long the latest restart took, until the standby's thread has examined it."""
         self._needs_preload = False
         self._is_forking = False
         self._is_ready = False
@@ -140,6 +151,9 @@ class Standby:
         is_first = not (self._starts or self._borrowed)
         self._starts = starts
         self.has_forked = False
+        self._cold_cause = ""
+        self._restart_s = None
+        self._restarted_at = None if is_first else time.monotonic()
         self._is_restart_waiting = True
         has_lock = self._is_ready and not obstacle and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
         self._is_restart_waiting = False
@@ -149,6 +163,8 @@ class Standby:
             self._is_forking = has_lock and self._is_ready  # the standby may have been discarded meanwhile
             if not (is_first or self._is_forking):
                 self._log_cold_start(obstacle or self._cold_start_reason)
+                if self._cold_start_fix and not obstacle:  # the console has already explained an obstacle
+                    self._cold_cause = f"{self._cold_start_reason}. {self._cold_start_fix}"
             yield partial(self._fork, is_trial) if self._is_forking else None
             if self._is_forking:
                 _log.info("Started the workers from the standby")
@@ -156,6 +172,12 @@ class Standby:
         finally:
             if has_lock:
                 self._lock.release()
+
+    def step_ended(self) -> None:
+        """Call once the current attempt has made a step."""
+        if self._restarted_at is not None:
+            self._restart_s = time.monotonic() - self._restarted_at
+            self._restarted_at = None
 
     @STANDBY.function()
     def fork_store(self, start: WorkerStart, fds: Sequence[int]) -> MainProcess | None:
@@ -201,10 +223,11 @@ class Standby:
         self._warn(f"starting cold, because {reason}")
         self._record_event("cold start", reason=reason)
 
-    def _discard(self, problem: str) -> None:
+    def _discard(self, problem: str, fix: str = "") -> None:
         self._is_ready = False
         process, self._process = self._process, None
         self._cold_start_reason = problem
+        self._cold_start_fix = fix
         if process:
             process.close()
 
@@ -219,6 +242,7 @@ class Standby:
             if starts := self._starts:
                 with self._lock:
                     self._end_borrowing(starts[0])
+                self._explain_restart(starts)
             if self.duty is Duty.RELEASE:
                 self._release()
             if self.duty is not Duty.IMPORT:
@@ -236,6 +260,13 @@ class Standby:
                 with self._lock:
                     self._preload_and_publish(self._plan, starts[0])
 
+    def _explain_restart(self, starts: Sequence[WorkerStart]) -> None:
+        restart_s, self._restart_s = self._restart_s, None
+        if restart_s is not None and not self.remark:
+            workers = self._query_all(starts, "import time").values()
+            slowest: dict[str, float] = max(workers, key=lambda seconds: sum(seconds.values()), default={})
+            self.remark = slow_restarts.explain(restart_s, slowest, self._plan, self._cold_cause)
+
     def _preload_and_publish(self, plan: Plan, start: WorkerStart) -> None:
         self._needs_preload = False
         variables_read = self._preload(plan, start.command, start.environment)
@@ -245,7 +276,7 @@ class Standby:
 
     def _release(self) -> None:
         with self._lock:
-            self._discard("no memory was spare for a standby")
+            self._discard("no memory was spare for a standby", "Free 1 GiB, or pass --warm-restart")
             self._needs_preload = True
 
     def _publish(self, imports: NodeImports) -> None:
@@ -314,6 +345,7 @@ class Standby:
             and any(report["command"][1:] == command[1:] for report in reports for command in commands)
         ):
             self._cold_start_reason = f"the workers run {commands[0][0]} rather than Python itself"
+            self._cold_start_fix = "Pass the Python script to procguard-run without a wrapper"
             return
         self._needs_preload |= self._plan is None
         self._plan = self._plan or Plan(commands[0], self._packages)
@@ -352,6 +384,7 @@ class Standby:
                 if self._closed.is_set():
                     break
                 self._cold_start_reason = "the standby is still importing"
+                self._cold_start_fix = ""
                 process = self._process or StandbyProcess(command, self._environment, variables)
                 self._process = process
                 answer = process.load(plan.request(), self._should_rest)
@@ -369,6 +402,7 @@ class Standby:
                     self._warn(f"some modules will be imported at every restart: {shown}")
                 plan.unsafe.update(answer["unsafe"])
                 self._discard(f"the imports cannot be shared: {reasons[0]}")
+            self._cold_start_fix = "Pass --warm-restart to see all modules that prevent a standby"
         except (OSError, psutil.Error) as error:
             self._discard(f"the standby failed while importing: {error}")
             self._needs_preload |= isinstance(error, InterruptedError)

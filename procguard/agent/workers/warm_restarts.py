@@ -33,6 +33,7 @@ class WarmRestarts:
         self._standby = standby
         self._hook = hook
         self._snapshots = snapshots
+        self._has_remarked = False
 
     def observe(self, *, has_stepped: bool, may_restart: bool) -> None:
         """Update the policy's facts, and the standby's *duty*: to import, pause, or free its memory."""
@@ -50,6 +51,14 @@ class WarmRestarts:
         )
         policy.observe(self.facts)
         self._standby.duty = policy.duty
+        if has_stepped:
+            self._standby.step_ended()
+
+    def take_remark(self) -> str:
+        """Return the explanation of a slow restart, at most once."""
+        remark = "" if self._has_remarked else self._standby.remark
+        self._has_remarked |= bool(remark)
+        return remark
 
     @contextmanager
     def starting(self, starts: Sequence[WorkerStart], decision: Decision) -> Iterator[Forker | None]:

@@ -25,9 +25,19 @@ from procguard.exit_codes import DONE
 from procguard.process.stop_signals import signal_as_sent
 from procguard.report.builder import described
 from procguard.report.console.events import Diagnosed, GroupEvent, Interrupted, Lost, Raised, Started, Stepped
-from procguard.report.console.wording import LEFT, Errors, Line, counted, last_line, leaving_line, sentences
+from procguard.report.console.wording import (
+    LEFT,
+    Errors,
+    Line,
+    counted,
+    event_line,
+    last_line,
+    leaving_line,
+    sentences,
+)
 from procguard.report.console.workers import WorkerLines
 from procguard.report.corrections import INTERNAL_ERROR_TOPIC
+from procguard.report.live.alerts import SLOW_RESTART_TOPIC
 from procguard.report.live.settings import Contact
 from procguard.report.record import Outcome
 from procguard.report.recorder import Recorder, Summary
@@ -121,6 +131,11 @@ class LaunchConsole:
             self._warnings[topic] = text
             if self.recorder is not None:
                 self.recorder.set_warning(topic, text)
+
+    def explain_slow_restart(self, text: str) -> None:
+        """Print ``text``, and keep it for the report. The last line does not repeat it."""
+        log_lines([event_line(None, text)])
+        self.set_warning(SLOW_RESTART_TOPIC, text)
 
     @REPORT.function(even_if_off=True)
     def collect_internal_errors(self) -> None:
@@ -248,6 +263,7 @@ class LaunchConsole:
         warnings = self._warnings | dict(self._summary.warnings if self._summary else ())
         if own_errors := self._warnings.get(INTERNAL_ERROR_TOPIC):  # some may have followed the last write
             warnings[INTERNAL_ERROR_TOPIC] = own_errors
+        warnings.pop(SLOW_RESTART_TOPIC, None)
         return [*self.closing_remarks, exit_remark, *(warnings[topic] for topic in sorted(warnings))]
 
     def _unsaved_remark(self, outcome: Outcome, *, has_left: bool) -> str:

@@ -27,7 +27,8 @@ _EVENTS = {
     "stall": ("job_stalled", "job_stalled"),
 }
 """The event for each kind of incident, without and with replicas."""
-HARMLESS_TOPICS = ("nodes", "stragglers")
+SLOW_RESTART_TOPIC = "slow restart"
+HARMLESS_TOPICS = ("nodes", "stragglers", SLOW_RESTART_TOPIC)
 """These warnings cost only time. All others endanger the job's result."""
 
 
