@@ -34,6 +34,11 @@ _HEADER = pickle.PROTO + bytes([_PROTOCOL])
 _BEGIN_DICT = pickle.MARK
 _END_DICT = pickle.DICT
 _DCP = "torch.distributed.checkpoint"
+SMALL_BYTES = 1 << 20
+_DATA_NAME = "archive/data/0"
+_CRC_IN_DESCRIPTOR = 4
+_CRC_BEFORE_NAME = 30
+"""A ZIP file repeats an entry's CRC-32 in the descriptor after its data, and in the central directory."""
 
 
 def data_file(rank: int, number: int = 0) -> str:
@@ -52,11 +57,42 @@ class ChunkLocation(NamedTuple):
 
 def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryview]) -> ChunkLocation:
     """Append a chunk to ``file`` as a ``torch.save`` archive. ``pieces`` yields its raw bytes."""
-    tensor = pickled_tensor("0", chunk.dtype, chunk.sizes, chunk.length)
+    if chunk.length > SMALL_BYTES:
+        return _write_archive(file, chunk.dtype, chunk.sizes, chunk.length, pieces)
+    head, tail = _frame(chunk.dtype, tuple(chunk.sizes), chunk.length)
+    first = file.tell()
+    file.write(head)
+    crc32 = 0
+    for piece in pieces:
+        file.write(piece)
+        crc32 = zlib.crc32(piece, crc32)
+    file.write(crc32.to_bytes(4, "little").join(tail))
+    return ChunkLocation(first + len(head), crc32, (first, file.tell() - first))
+
+
+@lru_cache(maxsize=1024)
+def _frame(dtype: str, shape: tuple[int, ...], length: int) -> tuple[bytes, tuple[bytes, ...]]:
+    """Return the bytes of an archive before its tensor, and those after it, split where the CRC-32 belongs.
+
+    ``zipfile`` takes far longer to build these than a small tensor takes to write.
+    """
+    sample = io.BytesIO()
+    start = _write_archive(sample, dtype, shape, length, [bytes(length)]).start
+    head = sample.getvalue()[:start]
+    tail = sample.getvalue()[start + length :]
+    first = _CRC_IN_DESCRIPTOR
+    second = tail.rindex(_DATA_NAME.encode()) - _CRC_BEFORE_NAME
+    return head, (tail[:first], tail[first + 4 : second], tail[second + 4 :])
+
+
+def _write_archive(
+    file: BinaryIO, dtype: str, shape: tuple[int, ...], length: int, pieces: Iterable[bytes | memoryview]
+) -> ChunkLocation:
+    tensor = pickled_tensor("0", dtype, shape, length)
     first = file.tell()
     with new_archive(file, _pickled(tensor)) as archive:
-        entry = zipfile.ZipInfo("archive/data/0")
-        entry.file_size = chunk.length  # lets zipfile switch to ZIP64 for large tensors
+        entry = zipfile.ZipInfo(_DATA_NAME)
+        entry.file_size = length  # lets zipfile switch to ZIP64 for large tensors
         with archive.open(entry, "w") as data:
             start = file.tell()
             for piece in pieces:
@@ -196,10 +232,10 @@ class _MetadataEntries:
         """Yield the items of ``state_dict_metadata``."""
         non_tensor = _object("metadata", "BytesStorageMetadata", {})
         for key in self.paths:
-            node = self._tensors.get(key)
-            described = (
-                _tensor_metadata(node, [*self._boxes[key, node.group].values()]) if node else non_tensor
-            )
+            described = non_tensor
+            if node := self._tensors.get(key):
+                boxes = tuple(self._boxes[key, node.group].values())
+                described = _tensor_metadata(node.dtype, tuple(node.shape), boxes)
             yield METADATA, _emit(key) + described.code
 
 
@@ -270,13 +306,14 @@ def new_archive(file: BinaryIO, pickled: bytes) -> zipfile.ZipFile:
     return archive
 
 
-def _tensor_metadata(node: TensorNode, boxes: list[_Opcodes]) -> _Opcodes:
+@lru_cache(maxsize=16)  # an entry has one box per rank
+def _tensor_metadata(dtype: str, shape: tuple[int, ...], boxes: tuple[_Opcodes, ...]) -> _Opcodes:
     layout = _call("torch.serialization", "_get_layout", "torch.strided")
     contiguous = _call(f"{_DCP}.metadata", "_MEM_FORMAT_ENCODING", 0)
     properties = _object(
-        "metadata", "TensorProperties", (_global("torch", node.dtype), layout, False, contiguous, False)
+        "metadata", "TensorProperties", (_global("torch", dtype), layout, False, contiguous, False)
     )
-    fields = {"properties": properties, "size": _size(tuple(node.shape)), "chunks": boxes}
+    fields = {"properties": properties, "size": _size(shape), "chunks": list(boxes)}
     return _object("metadata", "TensorStorageMetadata", fields)
 
 
