@@ -31,6 +31,7 @@ from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.devices import record_devices
 from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.model import ModelState
+from procguard.adapters.torch.state.values import SCALARS
 from procguard.arrays.dtensors import is_dtensor, local
 from procguard.client.healing.stream import DEPTH_MAX
 from procguard.errors import UnsupportedState
@@ -38,6 +39,7 @@ from procguard.snapshots.format import Devices, KeyPath
 
 EXACT_INTEGER_MAX = 2**53
 """A larger integer is stored as text, because a JSON reader may round it."""
+LONG_ITEMS = 16
 PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
 _metadata_of = attrgetter("shape", "dtype", "layout", "device")
 
@@ -234,6 +236,8 @@ class Capturer:
                 node += name, visit(item, (*path, key))
             return node
         if kind in (list, tuple):
+            if len(value) > LONG_ITEMS and (items := _scalars(value, path)) is not None:
+                return [kind.__name__, *items]
             return [kind.__name__, *(self._node(item, (*path, index)) for index, item in enumerate(value))]
         if kind is np.ndarray or isinstance(value, np.generic):
             return self._numpy(value, path)
@@ -412,6 +416,14 @@ def _dense(data: torch.Tensor, path: KeyPath) -> torch.Tensor:
     if data.layout is not torch.strided or data.is_quantized or data.is_meta or is_wrapper:
         raise _unsupported(path, f"it is not a dense tensor ({type(data).__name__}, {data.layout})")
     return data
+
+
+def _scalars(values: Sequence[Any], path: KeyPath) -> Sequence[Any] | None:
+    """Return the structure of each item, without a Python call for most. None if some are not scalars."""
+    kinds = set(map(type, values))
+    if kinds <= {type(None), bool} or (kinds == {str} and all(map(str.isascii, values))):
+        return values
+    return [_scalar(value, path) for value in values] if kinds <= SCALARS else None
 
 
 def _scalar(value: Any, path: KeyPath) -> Any:

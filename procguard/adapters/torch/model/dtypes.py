@@ -55,7 +55,9 @@ class DtypeChanges:
         return [
             name
             for name, tensor in tensors.items()
-            if type(tensor) in _PLAIN_TYPES and self._is_converted(name, tensor.dtype)
+            if type(tensor) in _PLAIN_TYPES
+            and tensor.dtype is not self._initial.get(name)  # spares most tensors a call
+            and self._is_converted(name, tensor.dtype)
         ]
 
     def _is_converted(self, name: str, dtype: torch.dtype) -> bool:

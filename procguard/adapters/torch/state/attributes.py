@@ -19,8 +19,11 @@ Keys that begin with ``objects.TENSOR`` are a module's parameters and buffers.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import filterfalse, repeat
+from operator import attrgetter
 from types import FunctionType
 from typing import Any, NamedTuple, TypedDict
 
@@ -36,10 +39,13 @@ from procguard.adapters.torch.state.object_values import (
     has_omission,
     omitted,
 )
+from procguard.adapters.torch.state.shortcuts.contents import are_same
+from procguard.adapters.torch.state.shortcuts.scalars import BLOCK_OBJECTS, KnownScalars
 from procguard.adapters.torch.state.shortcuts.settled import SettledModules
 from procguard.adapters.torch.state.signatures import (
     TooLarge,
     is_dense,
+    is_same_long_list,
     partial_signature,
     signature,
     tensor_signature,
@@ -48,6 +54,8 @@ from procguard.adapters.torch.state.values import SCALARS, TYPE_KEY, tag_of
 from procguard.containment.error_log import record_skipped_value
 
 ROOTS = attribute_loading.ROOTS
+TRIMMED_MAX = 4
+"""Each snapshot of an epoch trims the same few captures from its start."""
 _MISSING = object()
 _TOO_LARGE = "too large or unusual"
 
@@ -71,6 +79,14 @@ class Place(NamedTuple):
 
     path: str
     key: str
+
+
+class _Trimmed(NamedTuple):
+    """A result of ``changed_part``, and the number of members that had changed by then."""
+
+    record: AttributesRecord
+    changes: int
+    part: AttributesRecord
 
 
 Selector = Callable[[Node, Any, bool], bool]
@@ -105,6 +121,10 @@ class _Watch:
             return None
         mode = vars(owner).get("training")
         return {"training": mode} if type(mode) is bool else None
+
+    def has_initial_samples(self, key: str, value: Any) -> bool:
+        """Return True if a dataset's member is a long list of scalars, such as paths, and is unchanged."""
+        return self.node.is_data and is_same_long_list(value, self.initial.get(key))
 
     def is_original(self, key: str, value: Any) -> bool:
         """Return False if training has assigned another object. A scalar has no identity to keep."""
@@ -167,6 +187,8 @@ class Attributes:
             path = self.graph.path_of(owner)
             if path in self._watches and hasattr(owner, key.removeprefix(objects.TENSOR)):
                 self._watches[path].changed.add(key)
+        self._known_scalars = self._find_known_scalars() if is_loader else None
+        self._trimmed = deque[_Trimmed](maxlen=TRIMMED_MAX)
         self._initial_state_dicts: dict[str, Any] = {}
         if is_exact:
             declaring = [watch for watch in self._watches.values() if watch.declares]
@@ -186,6 +208,13 @@ class Attributes:
                 watch.scalars[key] = value
             elif _is_too_large(watch.initial[key]) and is_defined_by_script(owner, key):
                 self._unexamined.append(f"{join(watch.node.path, key)} ({_TOO_LARGE})")
+
+    def _find_known_scalars(self) -> KnownScalars | None:
+        watches = [watch for watch in self._watches.values() if watch.node.is_data and not watch.declares]
+        if len(watches) <= BLOCK_OBJECTS:
+            return None
+        changed = {watch.node.path: watch.changed for watch in watches}
+        return KnownScalars([watch.node for watch in watches], changed)
 
     # --- saving -------------------------------------------------------------------------------------
 
@@ -219,12 +248,16 @@ class Attributes:
         # For speed, skip the *settled* modules, in which a faster bulk check has found no change.
         paths = [ROOTS, *(node.path for node in self._settled.unsettled())]
         encoder = ObjectEncoder(self.graph)
+        if self._known_scalars is not None:
+            self._known_scalars.release_replaced()
         for watch, _, members in self._members(self._watches[path] for path in paths):
             changed = watch.changed
             scalars = watch.scalars
             changed.update(watch.initial.keys() - members.keys())
             for key, value in members.items():
                 if value is scalars.get(key, _MISSING) or key in changed or watch.node.ignores(value):
+                    continue
+                if watch.has_initial_samples(key, value):
                     continue
                 # After ``model.weight.data = teacher.weight.data``, the teacher's values are unchanged. It
                 # still counts as changed, because a resume must make the two share their memory again.
@@ -321,7 +354,10 @@ class Attributes:
         """Encode a member. ``omitted`` returns a marker for a value that a resume cannot restore."""
         if type(value) in SCALARS:
             return value
-        if watch.node.is_data and self._is_left_to_dataset(watch.node, key, value):
+        if watch.has_initial_samples(key, value):
+            if type(value[0]) not in (int, float):  # the encoder packs numbers
+                return watch.initial[key][1].copy()
+        elif watch.node.is_data and self._is_left_to_dataset(watch.node, key, value):
             return omitted(value)
         encoder.is_in_dataset = watch.node.is_data
         try:
@@ -436,16 +472,44 @@ class Attributes:
         """Return a copy of some members, changed or not. ``changed_part`` prepares it for a snapshot."""
         return self._record(selector, self._watches.values(), copies=True, declared=declared)
 
+    def capture_cheap(self, selector: Selector, *, declared: bool) -> AttributesRecord:
+        """Like ``capture``, but fast enough for every batch.
+
+        Of a dataset's unchanged members, ``selector`` must choose the scalars and ``holds_generator``.
+        """
+        if self._known_scalars is None:
+            return self.capture(selector, declared=declared)
+        scalars, covered = self._known_scalars.read()
+        watches = map(self._watches.__getitem__, filterfalse(covered.__contains__, self._watches))
+        record = self._record(selector, watches, copies=True, declared=declared)
+        record["members"] |= scalars
+        return record
+
     def changed_part(self, record: AttributesRecord) -> AttributesRecord:
         """Drop the members of an earlier ``capture`` that a restarted script will have anyway."""
+        # A member never leaves ``changed``, so an equal count means equal sets.
+        changes = sum(map(len, map(attrgetter("changed"), self._watches.values())))
+        for earlier in self._trimmed:
+            if earlier.record is record and earlier.changes == changes:
+                return earlier.part
         members = {}
+        examined = 0
+        unknown = _Watch(Node("", object, is_data=True, with_tensors=False))
         for path, saved in record["members"].items():
-            watch = self._watches.get(path, _Watch(Node(path, object, is_data=True, with_tensors=False)))
+            watch = self._watches.get(path, unknown)
+            if not watch.changed and are_same(
+                saved.values(), map(watch.scalars.get, saved, repeat(_MISSING))
+            ):
+                continue
+            examined += 1
             if kept := {
                 key: value for key, value in saved.items() if _may_differ_after_restart(watch, key, value)
             }:
                 members[path] = kept
-        return AttributesRecord(members=members, replaced=record["replaced"], declared=record["declared"])
+        part = AttributesRecord(members=members, replaced=record["replaced"], declared=record["declared"])
+        if examined > BLOCK_OBJECTS:
+            self._trimmed.append(_Trimmed(record, changes, part))
+        return part
 
     def _is_left_to_dataset(self, node: Node, key: str, value: Any) -> bool:
         """Return whether a dataset's member looks like a cache, or a file that it opens on first use."""

@@ -286,6 +286,16 @@ def _has_attributes(kind: type) -> bool:
     return bool(kind.__dictoffset__ or hasattr(kind, "__slots__"))
 
 
+def has_only_dict(value: Any) -> bool:
+    """Return whether ``vars(value)`` holds all attributes of an object, for as long as they exist."""
+    attributes = getattr(value, "__dict__", None)
+    return (
+        type(attributes) is dict
+        and not _slots_of(value)
+        and _PROXIES.isdisjoint(map(type, attributes.values()))  # ``members_of`` drops a dead one
+    )
+
+
 def _slots_of(value: Any) -> dict[str, Any]:
     kind: type = type(value)
     return _slots_of_class(kind)

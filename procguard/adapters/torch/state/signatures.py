@@ -83,6 +83,18 @@ def partial_signature(value: Any, graph: ObjectGraph) -> Any:
     return len(value)
 
 
+def is_same_long_list(value: Any, signed: Any) -> bool:
+    """Return True if ``signed`` is a dataset's signature of a long list of scalars that ``value`` equals.
+
+    A list's ``==`` skips identical items without reading them, so this is far faster than a new signature.
+    """
+    if not (type(value) is list and len(value) > DATA_ITEMS_MAX and type(signed) is tuple):
+        return False
+    with suppress(Exception):  # from the ``==`` of a new item, such as an array
+        return signed[0] is list and bool(signed[1] == value)
+    return False
+
+
 def tensor_signature(tensor: torch.Tensor) -> Any:
     if type(tensor) is torch.Tensor and tensor.is_cpu and tensor.numel() <= KEPT_NUMEL and is_dense(tensor):
         with suppress(TypeError, RuntimeError):  # NumPy lacks some types
@@ -132,14 +144,16 @@ class _Signer:
         is_mapping = isinstance(value, dict)
         if len(value) > (DATA_KEYS_MAX if is_mapping and self._is_data else FLAT_ITEMS_MAX):
             raise TooLarge
-        items = [*value, *value.values()] if is_mapping else list(value)
+        contents = [*value, *value.values()] if is_mapping else value
         # A long list of scalars is its own signature, which saves a call per item.
-        if len(items) <= SAMPLED_ITEMS or not {*map(type, items)} <= SCALARS:
-            self._visits_left -= len(items)
+        if len(contents) > SAMPLED_ITEMS and SCALARS.issuperset(map(type, contents)):
+            items = list(contents)
+        else:
+            self._visits_left -= len(contents)
             limit = DATA_ITEMS_MAX if self._is_data else ITEMS_MAX
             if len(value) > limit or self._visits_left < 0 or nesting >= NESTING_MAX:
                 raise TooLarge
-            items = [self.sign(item, nesting + 1) for item in items]
+            items = [self.sign(item, nesting + 1) for item in list(contents)]
         if type(value) not in objects.CONTAINERS:  # a subclass can have attributes too
             items.append(self._container(objects.members_of(value), nesting + 1))
         return type(value), items

@@ -11,6 +11,8 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import repeat
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -21,6 +23,9 @@ from procguard.arrays.dtensors import local
 
 SAMPLED_TENSORS = 4
 SAMPLED_ELEMENTS = 64
+BATCHED_TENSORS_MIN = 128
+SMALL_NUMEL = 1 << 14
+_BATCHED_DTYPES = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
 
 
 class Finding(NamedTuple):
@@ -94,25 +99,60 @@ class WeightScan:
     def _non_finite(self) -> list[torch.Tensor]:
         """Return the parameters with a NaN or an infinity. Remember the others, and choose some to sample."""
         by_device: dict[torch.device, list[torch.Tensor]] = {}
-        for parameter in filter(_is_readable, self._parameters()):
-            by_device.setdefault(local(parameter).device, []).append(parameter)
+        parameters = list(self._parameters())
+        is_batched = _are_many_and_plain(parameters)
+        if is_batched:
+            by_device[parameters[0].device] = parameters
+        else:
+            for parameter in filter(_is_readable, parameters):
+                by_device.setdefault(local(parameter).device, []).append(parameter)
         found: list[torch.Tensor] = []
         for device, tensors in by_device.items():
-            # A sum reads a tensor once and needs no memory, but it can overflow.
-            sums = torch.stack([_values(tensor).sum() for tensor in tensors]).tolist()
-            finite: list[torch.Tensor] = []
-            for tensor, total in zip(tensors, sums, strict=True):
-                is_finite = math.isfinite(total) or bool(
-                    torch.stack(_values(tensor).aminmax()).isfinite().all()
-                )
-                if is_finite:
-                    finite.append(tensor)
-                else:
-                    found.append(tensor)
+            finite = tensors
+            if non_finite := _find_non_finite(_without_small_finite(tensors) if is_batched else tensors):
+                found += non_finite
+                excluded = set(map(id, non_finite))
+                finite = [tensor for tensor in tensors if id(tensor) not in excluded]
             self._finite.update(map(id, finite))
             if finite and device.type in ("cpu", "cuda"):
                 self._sampled = finite[:: -math.ceil(len(finite) / SAMPLED_TENSORS)]
         return found
+
+
+def _find_non_finite(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Return those with a NaN or an infinity. All must be on one device."""
+    if not tensors:
+        return []
+    # A sum reads a tensor once and needs no memory, but it can overflow.
+    sums = torch.stack([_values(tensor).sum() for tensor in tensors]).tolist()
+    return [
+        tensor
+        for tensor, total in zip(tensors, sums, strict=True)
+        if not (math.isfinite(total) or torch.stack(_values(tensor).aminmax()).isfinite().all())
+    ]
+
+
+def _are_many_and_plain(tensors: list[torch.Tensor]) -> bool:
+    """Return True if all are readable and on one device, without a Python call for each."""
+    if len(tensors) < BATCHED_TENSORS_MIN or set(map(type, tensors)) != {torch.nn.Parameter}:
+        return False
+    kinds = set(map(attrgetter("device", "layout", "is_nested", "dtype"), tensors))
+    device = tensors[0].device
+    return (
+        device.type in ("cpu", "cuda")
+        and kinds <= {(device, torch.strided, False, dtype) for dtype in _BATCHED_DTYPES}
+        and all(map(torch.Tensor.numel, tensors))
+        and all(map(torch.UntypedStorage.nbytes, map(torch.Tensor.untyped_storage, tensors)))
+        and not any(map(hasattr, tensors, repeat("ds_tensor")))
+    )
+
+
+def _without_small_finite(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Drop the small tensors if their common norm is finite. For those, a call costs more than its work."""
+    small = [tensor for tensor in tensors if tensor.numel() <= SMALL_NUMEL]
+    if len(small) >= BATCHED_TENSORS_MIN and torch.nn.utils.get_total_norm(small).isfinite():
+        return [tensor for tensor in tensors if tensor.numel() > SMALL_NUMEL]
+    return tensors
 
 
 def _is_readable(tensor: torch.Tensor) -> bool:

@@ -248,7 +248,7 @@ class LoaderTracker:
             dataset,
             open_fetcher,
             self.attributes,
-            lambda: self._states.read(is_cheap, declared=False),
+            lambda: self._states.read_cheap(is_cheap, declared=False),
             shares_rng=True,
             is_resuming=self.must_seek,
         )

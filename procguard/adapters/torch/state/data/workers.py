@@ -25,6 +25,7 @@ from procguard.adapters.torch.state.data.records import Bookmark, RandomState
 from procguard.adapters.torch.state.data.streams import Seek, StreamReader
 from procguard.adapters.torch.state.data.worker_changes import WorkerChanges
 from procguard.adapters.torch.state.graph import Node
+from procguard.adapters.torch.state.shortcuts.scalars import holds_generator
 from procguard.adapters.torch.state.values import SCALARS
 
 
@@ -50,9 +51,7 @@ def is_cheap(node: Node, value: Any, has_changed: bool) -> bool:
     """Select the members that are read for every batch: generators, and the scalars of a dataset."""
     if type(value) in SCALARS:
         return node.is_data
-    is_short = type(value) in (list, tuple, dict) and 0 < len(value) <= 8
-    items = (value.values() if type(value) is dict else value) if is_short else (value,)
-    return any(map(rng.is_generator, items))
+    return holds_generator(value)
 
 
 class Worker:
@@ -123,16 +122,15 @@ class Worker:
 
     def _rng_and_attributes(self) -> RandomState:
         on_host = {key: state for key, state in self._rng.read().items() if key not in rng.DEVICE_KEYS}
-        return RandomState(
-            rng=rng.compact(on_host), attributes=self._attributes.capture(is_cheap, declared=False)
-        )
+        attributes = self._attributes.capture_cheap(is_cheap, declared=False)
+        return RandomState(rng=rng.compact(on_host), attributes=attributes)
 
 
 def _to_arrays(value: Any) -> Any:
     """Turn the states of PyTorch's generators into arrays, since a worker sends each tensor in a file."""
     if isinstance(value, torch.Tensor):
         return value.numpy()
-    if isinstance(value, dict):
+    if isinstance(value, dict) and not SCALARS.issuperset(map(type, value.values())):
         return {key: _to_arrays(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
         return type(value)(_to_arrays(item) for item in value)
@@ -143,7 +141,7 @@ def _to_tensors(value: Any) -> Any:
     """Undo ``_to_arrays``. The state of a PyTorch generator is recognized by its dtype."""
     if isinstance(value, np.ndarray) and value.dtype == np.uint8:
         return torch.from_numpy(value.copy())
-    if isinstance(value, dict):
+    if isinstance(value, dict) and not SCALARS.issuperset(map(type, value.values())):
         return {key: _to_tensors(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
         return type(value)(_to_tensors(item) for item in value)

@@ -1,5 +1,7 @@
 """Finds the modules whose attributes are the same objects as at their last full comparison.
 
+The objects of a dataset count as modules here, if there are many.
+
 Such a module is *settled*, and ``Attributes`` skips it in its search for changes. Modules are checked in
 blocks. A block records the items of all containers in its modules, and compares them by identity. Recording
 takes time too, so a block that keeps changing pauses ever longer before it records again.
@@ -31,14 +33,16 @@ _IMMUTABLE = (tuple, frozenset, torch.Size)
 
 
 class SettledModules:
-    """Filters the objects of ``graph``. Only modules whose tensors are saved elsewhere can settle."""
+    """Filters the objects of ``graph``. A module can settle only if its tensors are saved elsewhere."""
 
     def __init__(self, graph: ObjectGraph) -> None:
         modules: list[Node] = []
         self._others: list[Node] = []
+        has_many_data = sum(node.is_data for node in graph.nodes.values()) > BLOCK_MODULES
         for node in graph.nodes.values():
             owner = node.get()
-            if isinstance(owner, nn.Module) and graph.is_saved_by_caller(owner):
+            is_saved = isinstance(owner, nn.Module) and graph.is_saved_by_caller(owner)
+            if is_saved or (node.is_data and has_many_data):
                 modules.append(node)
             else:
                 self._others.append(node)
@@ -55,7 +59,7 @@ class _Block:
         self._graph = graph
         self._nodes = nodes
         self._contents: Contents | None = None
-        self._modules: list[nn.Module] = []
+        self._modules: list[Any] = []
         self._attributes: list[dict[str, Any]] = []
         self._uncovered: list[Node] = []
         """The modules whose changes an identity test could miss. They are always compared in full."""
@@ -84,7 +88,7 @@ class _Block:
             own = []
             if (module := node.get()) is not None:
                 with skipping_unusual_values():
-                    own = self._containers_of(module)
+                    own = self._containers_of(module, is_data=node.is_data)
             if own:
                 self._modules.append(module)
                 containers += own
@@ -93,30 +97,36 @@ class _Block:
         self._attributes = list(map(vars, self._modules))
         self._contents = Contents(containers)
 
-    def _containers_of(self, module: nn.Module) -> list[Any]:
+    def _containers_of(self, module: Any, *, is_data: bool) -> list[Any]:
         """Return the containers whose items decide all of a module's members, if there are such."""
-        children = internals.children_of(module)
-        unsaved = internals.non_persistent_names_of(module)
-        # A tensor can change in place. ``unsaved`` names the buffers that the state dict omits.
-        has_tensors = unsaved or any(isinstance(member, torch.Tensor) for member in vars(module).values())
-        if has_tensors or not isinstance(children, dict):
+        if isinstance(module, nn.Module):
+            children = internals.children_of(module)
+            unsaved = internals.non_persistent_names_of(module)
+            # A tensor can change in place. ``unsaved`` names the buffers that the state dict omits.
+            has_tensors = unsaved or any(isinstance(member, torch.Tensor) for member in vars(module).values())
+            if has_tensors or not isinstance(children, dict):
+                return []
+            found = [vars(module), children, unsaved]
+        elif objects.has_only_dict(module):
+            found = [vars(module)]
+        else:
             return []
-        found = [vars(module), children, unsaved]
-        is_complete = all(self._collect(member, found, 0) for member in objects.members_of(module).values())
-        return found if is_complete else []
+        members = objects.members_of(module).values()
+        return found if all(self._collect(member, found, 0, is_data) for member in members) else []
 
-    def _collect(self, value: Any, found: list[Any], nesting: int) -> bool:
+    def _collect(self, value: Any, found: list[Any], nesting: int, is_data: bool) -> bool:
         """Add the mutable containers in ``value``. Returns False if it can also change in other ways."""
         kind = type(value)
         if kind in SCALARS or isinstance(value, (enum.Enum, torch.dtype, torch.device)):
             return True
         if self._graph.path_of(value) is not None:
             # A record keeps its values alive, and a script may drop its own objects to free their memory.
+            # A loader keeps its dataset alive anyway.
             is_of_library = objects.library_of(kind) is not None and not isinstance(value, nn.Module)
-            return is_of_library or self._graph.is_saved_by_caller(value)
+            return is_data or is_of_library or self._graph.is_saved_by_caller(value)
         if kind not in (*_MUTABLE, *_IMMUTABLE) or len(value) > ITEMS_MAX or nesting >= NESTING_MAX:
             return False
         if kind in _MUTABLE:
             found.append(value)
         items = [*value, *value.values()] if isinstance(value, dict) else value
-        return all(self._collect(item, found, nesting + 1) for item in items)
+        return all(self._collect(item, found, nesting + 1, is_data) for item in items)

@@ -35,6 +35,12 @@ class LoaderStates:
             rng=self._rng.read(), attributes=self._attributes.capture(selector, declared=declared)
         )
 
+    def read_cheap(self, selector: Selector, *, declared: bool) -> RandomState:
+        """Like ``read``, for a selector that suits ``Attributes.capture_cheap``."""
+        return RandomState(
+            rng=self._rng.read(), attributes=self._attributes.capture_cheap(selector, declared=declared)
+        )
+
     def stored(self, state: RandomState) -> RandomState:
         """Keep the earlier values of all attributes that have changed by now, since a resume loads those."""
         return RandomState(

@@ -91,7 +91,7 @@ class PassLog:
             # This runs for every batch, so it copies only *cheap* members: RNGs and the dataset's scalars. A
             # batch that was read ahead is loaded again, and needs the dataset's other changes undone too.
             selector = _is_cheap_or_changed if self._may_read_ahead else is_cheap
-            self._before_draw[self.drawn] = self._states.read(selector, declared=self._may_read_ahead)
+            self._before_draw[self.drawn] = self._states.read_cheap(selector, declared=self._may_read_ahead)
         try:
             with nullcontext() if self.turns is None else self.turns.calling(self.drawn):
                 index = next_index()
