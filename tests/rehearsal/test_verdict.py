@@ -75,3 +75,20 @@ def test_the_outcome_follows_from_the_first_difference(after, facts, outcome, te
 def test_harm_without_a_failure_is_a_difference():
     outcome, output = judge(updates(1, 9, differs_from=2), updates(8, 20, differs_from=2))
     assert outcome is Outcome.DIFFERS and "update 2 differs, before any fault" in output
+
+
+@pytest.mark.parametrize("differs_from", [10, 17, 26, 99])
+def test_the_updates_after_every_fault_are_compared(differs_from):
+    spans = (1, 9), (8, 15), (14, 23), (22, 30)
+    attempts = [
+        Attempt(0, faults, updates=updates(*span, differs_from=differs_from))
+        for faults, span in enumerate(spans)
+    ]
+    references = [Run([Attempt(0, 0, updates=updates(1, 30))])] * 2
+    faults = [Fault(FaultKind.KILL, last, last - 1) for _, last in spans[:-1]]
+    verdict = Verdict(references, Run(attempts, faults=3), faults, auto_prepare=False)
+    output = " ".join(text for _, text in verdict.lines)
+    if differs_from > 30:
+        assert verdict.outcome is Outcome.MATCHES, output
+    else:
+        assert verdict.outcome is Outcome.DIFFERS and f"update {differs_from} differs" in output, output

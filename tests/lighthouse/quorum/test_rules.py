@@ -297,3 +297,11 @@ def test_the_quorum_rules_hold_for_random_member_states(
     assert not outcome.excluded or conditions.join_timeout_expired
     assert incumbents or not conditions.settling
     assert incumbents or not conditions.is_quorum_restored or conditions.join_timeout_expired
+
+
+@given(LIVE, PREVIOUS.filter(bool), CONDITIONS)
+def test_no_second_quorum_forms_while_the_previous_one_may_be_training(statuses, previous, conditions):
+    conditions = replace(conditions, is_quorum_in_use=True)
+    for live in [status for status in statuses if status is not ABSENT], [*map(requesting, NAMES)]:
+        assert isinstance(decide(live, previous, conditions), Waiting)
+        assert decide_fast_path([None if m.suspect else m.request for m in live], conditions) is None

@@ -27,7 +27,7 @@ class Job:
         self.decision, self.nodes = Decision(), NodeHistory()
         self.restarts = self.step = 0
 
-    def fail(self, trained_s=None, *, rank=None, link=False, is_warm=False, nan_ranks=(), **facts):
+    def fail(self, trained_s=None, *, rank=None, link=False, is_warm=False, nan_ranks=(), oom_on="", **facts):
         """An attempt with ``trained_s`` has reached a new step."""
         if trained_s is not None:
             self.step += 1
@@ -35,6 +35,7 @@ class Job:
         report = AttemptReport(self.limits, self.decision.pause_s + START_S + (trained_s or 0), **facts)
         reports = dict.fromkeys(self.members, report)
         reports |= {self.members[number]: report._replace(nan_rank=number) for number in nan_ranks}
+        reports |= dict.fromkeys(oom_on, report._replace(ran_out_of_memory=True))
         origin = None if rank is None else FailureOrigin(self.members[rank], rank)
         if link:
             origin = FailureOrigin(links=(tuple(self.members),))
@@ -111,6 +112,11 @@ def test_an_oom_kill_frees_the_memory_for_a_day_and_blames_no_node():
     assert job.fail(100, rank=0, ran_out_of_memory=True).frees_memory and not job.nodes.failures
     assert job.fail(100).frees_memory
     assert not job.fail(MEMORY_EVIDENCE_S).frees_memory
+
+
+@pytest.mark.parametrize("node", "ab")
+def test_an_oom_kill_on_one_node_frees_the_memory_of_all(node):
+    assert Job().fail(100, oom_on=node).frees_memory
 
 
 def test_a_script_that_leaks_memory_gets_its_snapshots_back():

@@ -42,6 +42,8 @@ class Network(nn.Module):
         common.inject(step + 1)
         if feature == "zero" and step == 2:
             optimizer.add_param_group({"params": list(self.layers[0].parameters())})
+        if feature == "zero" and step == 3:
+            optimizer.param_groups[0]["lr"] /= 2
         self.zero_grad()
         if feature == "pruned" and step == 2:
             prune.l1_unstructured(self.layers[1], "weight", 0.3)
