@@ -23,6 +23,7 @@ FORMAT = 2
 INDEX_BYTES_MAX = 2 << 30
 """The size limit of one rank's encoded ``Part``."""
 MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
+_PLAIN = frozenset({type(None), bool, int, float, str})
 SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple}
 ONE_REPLICA = "a job with one replica"
 """The name of a ``Job`` without a lighthouse."""
@@ -150,7 +151,7 @@ def decode(node: Any, load: Any) -> Any:
         return node
     tag, *fields = node
     if tag in SEQUENCES:
-        return SEQUENCES[tag](decode(field, load) for field in fields)
+        return SEQUENCES[tag](fields if is_flat(fields) else (decode(field, load) for field in fields))
     if tag in MAPPINGS:
         pairs = zip(fields[::2], fields[1::2], strict=True)
         return MAPPINGS[tag]({decode(key, load): decode(value, load) for key, value in pairs})
@@ -160,6 +161,11 @@ def decode(node: Any, load: Any) -> Any:
     if tag in ("int", "float"):
         return int(fields[0], 16) if tag == "int" else float(fields[0])
     return load(tag, fields)
+
+
+def is_flat(nodes: list[Any]) -> bool:
+    """Return whether these nodes are their own values. That spares a long list a call per item."""
+    return list not in map(type, nodes)
 
 
 def skeleton(part: Part) -> Any:
@@ -193,7 +199,7 @@ def _is_container(value: Any, flatten_all_dicts: bool = True) -> bool:
         return True
     if isinstance(value, dict):
         return flatten_all_dicts or any(_is_container(item, False) for item in value.values())
-    if isinstance(value, (list, tuple)):
+    if isinstance(value, (list, tuple)) and not _PLAIN.issuperset(map(type, value)):
         return any(_is_container(item, flatten_all_dicts and isinstance(value, list)) for item in value)
     return False
 

@@ -50,6 +50,7 @@ from procguard.snapshots.format import (
     Part,
     TensorNode,
     decode,
+    is_flat,
     leaves,
     skeleton,
 )
@@ -192,6 +193,8 @@ class Reader:
             return self._wrapper(self._wrapper_record(node, path, template, into), path, template, into)
         if node[:3] == ["dict", TYPE_KEY, "tensor"]:
             return self._attribute(dict(_items(node)), item_of(template, "data"), into)
+        if tag in SEQUENCES and is_flat(node):
+            return SEQUENCES[tag](node[1:])
         if tag in MAPPINGS or tag in SEQUENCES:
             examples = dict(enumerate(template)) if isinstance(template, (list, tuple)) else template
             examples = examples if isinstance(examples, dict) else {}
