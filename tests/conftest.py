@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import os
 import signal
 import tempfile
@@ -28,6 +29,9 @@ for name in [name for name in os.environ if name.startswith(("PROCGUARD_", "TORC
 _runtime = tempfile.TemporaryDirectory(prefix="pg-")
 os.environ["PROCGUARD_RUNTIME_DIR"] = _runtime.name
 
+# From Python 3.14 on, a loader's workers come from a fork server. That imports a script's packages with the
+# main module, but pytest's has none, so each worker would import PyTorch.
+multiprocessing.set_forkserver_preload(["__main__", "pytest", "procguard.adapters.torch.state.data.workers"])
 
 # Background jobs of a script ignore SIGINT and SIGQUIT, and nohup ignores SIGHUP. Child processes would
 # inherit that, and tests could not stop them with these signals.

@@ -404,12 +404,16 @@ def test_healing_copies_log_history_entries_that_are_tensors_or_numpy_scalars(tm
 EVALUATES = {"eval_strategy": "steps", "eval_steps": 1, "label_names": ["number"]}
 
 
+def random_numbers(rows):
+    return {"number": torch.rand(len(rows))}
+
+
 @pytest.mark.parametrize("workers", [0, 1])
 def test_every_evaluation_in_a_run_draws_the_same_random_numbers(tmp_path: Path, workers: int) -> None:
     """With random inputs and constant weights, three evaluations give the same loss."""
     loads = {"dataloader_num_workers": workers, "dataloader_persistent_workers": workers > 0}
     trainer = Trainer(tmp_path, max_steps=3, learning_rate=0.0, **EVALUATES, **loads)
-    trainer.data_collator = lambda rows: {"number": torch.rand(len(rows))}
+    trainer.data_collator = random_numbers
     trainer.train()
     found = [logged["eval_loss"] for logged in trainer.state.log_history if "eval_loss" in logged]
     assert len(found) == 3

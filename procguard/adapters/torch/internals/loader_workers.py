@@ -13,12 +13,14 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial, wraps
 from multiprocessing import parent_process
+from multiprocessing.process import BaseProcess
 from typing import Any
 
 from torch.utils.data import dataloader
 
 from procguard.containment import error_log
 from procguard.containment.causes import must_propagate
+from procguard.system import fork_server
 
 POLL_S = 0.25
 
@@ -42,6 +44,7 @@ def protect_all_workers() -> None:
 
     @wraps(original)
     def start_workers(iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+        protect_fork_server()
         given = loader.worker_init_fn
         vars(loader)["worker_init_fn"] = partial(initialize_worker, given)
         try:
@@ -52,6 +55,11 @@ def protect_all_workers() -> None:
     kind.__init__ = start_workers
 
 
+@_best_effort()
+def protect_fork_server() -> None:
+    fork_server.protect()
+
+
 def initialize_worker(initialize: Callable[[int], None] | None, worker: int) -> None:
     """Ignore SIGTERM unless it comes from the training process. Then call the script's ``initialize``."""
     if (parent := parent_process()) is not None:
@@ -59,7 +67,7 @@ def initialize_worker(initialize: Callable[[int], None] | None, worker: int) -> 
             # Block SIGTERM, so that ``sigtimedwait`` can receive it along with the sender's PID.
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
             on_error.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
-            threading.Thread(target=_await_parent, args=(parent.pid, os.getppid()), daemon=True).start()
+            threading.Thread(target=_await_parent, args=(parent, os.getppid()), daemon=True).start()
             _unblock_in_subprocesses()
             on_error.pop_all()
     if initialize is not None:
@@ -88,14 +96,15 @@ def _sigterm_unblocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _await_parent(pid: int, started_by: int) -> None:
+def _await_parent(parent: BaseProcess, started_by: int) -> None:
     """Exit this worker when the training process sends it SIGTERM.
 
     Exit with the training process too, because the launcher would wait for an orphan before a restart.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the main thread
-    while os.getppid() == started_by:
+    # A fork server outlives the training process while it has children.
+    while os.getppid() == started_by and parent.is_alive():
         received = signal.sigtimedwait({signal.SIGTERM}, POLL_S)
-        if received is not None and received.si_pid == pid:
+        if received is not None and received.si_pid == parent.pid:
             break
     os._exit(0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -81,7 +82,9 @@ def load_optimizer_state(
             move_to_paged_memory(owner, saved)
         for parameter, values in saved.items():
             adopted.add(owner, parameter, values, is_placed=is_placed)
-    with adopted:
+    # ``converted`` needs the cast, which newer releases of PyTorch warn about unless it is requested.
+    set_policy = getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)
+    with adopted, set_policy(False):
         optimizer.load_state_dict(state)
     for owner, before, saved in zip(owners, groups, states, strict=True):
         _reuse_groups(owner.param_groups, before)

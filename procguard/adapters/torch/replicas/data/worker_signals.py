@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 from procguard.adapters.torch.internals.loader_workers import (
     POLL_S,  # noqa: F401 - its released path
     initialize_worker,
+    protect_fork_server,
 )
 
 
@@ -21,6 +22,7 @@ def with_sigterm_safe_workers(loader: DataLoader[Any]) -> DataLoader[Any]:
     """Return a copy of ``loader`` whose workers ignore SIGTERM unless it comes from the training process."""
     if not isinstance(loader, DataLoader) or not loader.num_workers:
         return loader
+    protect_fork_server()
     loader = copy.copy(loader)
     loader.worker_init_fn = partial(_initialize, loader.worker_init_fn)
     return loader
