@@ -105,7 +105,7 @@ class Job:
 
     def wait(self, condition: Callable[[], bool]) -> None:
         """Read new commits until ``condition`` holds. Raises ``JobFailed`` on an exit or a timeout."""
-        deadline = min(self._deadline, time.monotonic() + self._wait_s)
+        deadline = time.monotonic() + self._wait_s
         while True:
             code = self.launcher.poll()
             lines = self._commits_file.read_bytes().split(b"\n")[len(self.commits) : -1]
@@ -117,9 +117,13 @@ class Job:
                 return
             if code is not None:
                 raise JobFailed(f"the job {describe_exit(code)}")
-            if time.monotonic() > deadline:
+            if time.monotonic() > min(deadline, self._deadline):
                 raise OutOfTime("the job ran out of time; on a busy machine, raise --timeout")
             time.sleep(POLL_S)
+
+    def expire(self) -> None:
+        """End the current and all later waits. Any thread may call this."""
+        self._deadline = time.monotonic()
 
     def wait_for_exit(self, code: int) -> None:
         self.wait(lambda: self.launcher.returncode == code)

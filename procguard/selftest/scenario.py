@@ -2,6 +2,7 @@
 
 Each mode first trains through the faults, the last of which is a preemption. Plain PyTorch then trains past
 the step that any mode has reached. Finally, the modes resume, and time the same steps as plain PyTorch.
+The framework is not timed, so it resumes immediately.
 
 A *mode* is one world, two replicas, or a framework with ``--auto-prepare``. The *mismatch* fault makes one
 rank call a collective that the others do not call.
@@ -13,7 +14,8 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 
 from msgspec.structs import replace
 
@@ -53,9 +55,8 @@ def run_scenario(jobs: Mapping[str, Job], plan: Plan, show: Callable[[str], None
     if AUTO in modes and not plan.machine.framework:
         modes.remove(AUTO)
         yield Row(AUTO, "start", "skipped", NO_FRAMEWORK)
-    trials = [_Trial(mode, jobs[mode], replace(plan, mode=mode).workers, show) for mode in modes]
-    for trial in trials:
-        trial.inject_faults(plan)
+    trials = {mode: _Trial(mode, jobs[mode], replace(plan, mode=mode).workers, show) for mode in modes}
+    _inject_all_faults(trials, plan)
     plan = replace(plan, timed_from=max(job.last_step() for job in jobs.values()) + STEPS_BETWEEN_FAULTS)
     show(f"{PLAIN}: reference weights and step time")
     plain = jobs[PLAIN]
@@ -71,11 +72,37 @@ def run_scenario(jobs: Mapping[str, Job], plan: Plan, show: Callable[[str], None
         else:
             yield Row(PLAIN, "compiled", "skipped", f"torch.compile fails without ProcGuard: {error}")
         plan = replace(plan, compile_backend="none")
-    for mode, trial in zip(modes, trials, strict=True):
-        trial.resume_and_measure(plan)
+    for mode, trial in trials.items():
+        if mode != AUTO:
+            trial.resume_and_measure(plan)
         yield from trial.rows(plain.commits)
         if len(plan.machine.gpus) > 1 and jobs[mode].commits:
             yield judge_other_gpus(mode, jobs[mode].commits, plain.commits)
+
+
+def _inject_all_faults(trials: Mapping[str, _Trial], plan: Plan) -> None:
+    """On CPUs, the framework's job uses the time in which one world waits to be certain of a deadlock.
+
+    A GPU may admit only one process.
+    """
+    framework = trials.get(AUTO)
+    overlapping: list[Future[None]] = []
+
+    def check_begins(check: str) -> None:
+        if check == FREEZE and framework and not (plan.machine.gpus or overlapping):
+            overlapping.append(thread.submit(framework.run_untimed, plan))
+
+    with ThreadPoolExecutor(1) as thread, ExitStack() as on_error:
+        if framework:
+            on_error.callback(framework.abandon)
+        for mode, trial in trials.items():
+            if mode != AUTO:
+                trial.inject_faults(plan, check_begins)
+        if overlapping:
+            overlapping[0].result()
+        elif framework:
+            framework.run_untimed(plan)
+        on_error.pop_all()
 
 
 class _Trial:
@@ -92,7 +119,14 @@ class _Trial:
         self._check = ""
         self._stopped_at = 0.0
 
-    def inject_faults(self, plan: Plan) -> None:
+    def run_untimed(self, plan: Plan) -> None:
+        self.inject_faults(plan, lambda check: None)
+        self.resume_and_measure(replace(plan, timed_from=self._job.last_step() + STEPS_BETWEEN_FAULTS))
+
+    def abandon(self) -> None:
+        self._job.expire()
+
+    def inject_faults(self, plan: Plan, check_begins: Callable[[str], None]) -> None:
         job = self._job
         self._begin("start")
         with self._training(plan):
@@ -106,6 +140,7 @@ class _Trial:
             }
             for name, inject in injections.items():
                 if name in self._checks:
+                    check_begins(name)
                     self._recover_from(name, inject, plan)
             self._begin(PREEMPTION)
             self._faults.append(Fault(PREEMPTION, len(job.commits)))
