@@ -160,7 +160,7 @@ def batches(kind: str, size: int, rounds: int) -> None:
             for _ in range(rounds):
                 train(name, loader, optimizer, count)
             continue
-        options = {"snapshot_every": every, "checkpoint_every": NEVER}
+        options: dict[str, Any] = {"snapshot_every": every, "checkpoint_every": NEVER}
         with Checkpointer(f"run-{name}", model, optimizer, loader=loader, **options) as checkpointer:
             for _ in checkpointer.epochs(rounds):
                 train(name, loader, optimizer, count)
