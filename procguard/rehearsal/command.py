@@ -67,6 +67,7 @@ class Rehearsal:
         self._line = line
         self._real_directory = launches.real_directory(line, os.environ)
         self._shown_at = time.monotonic()
+        self._progress = ""
         parent = line.options["log_dir"] or "."
         # ``{out}`` stands for a directory inside each run, and the real job's directory must stay untouched.
         if launches.OUT in parent or (self._real_directory and is_inside(parent, self._real_directory)):
@@ -132,7 +133,11 @@ class Rehearsal:
     def _show_progress(self, name: str, update: int) -> None:
         if time.monotonic() - self._shown_at >= PROGRESS_EVERY_S:
             self._shown_at = time.monotonic()
-            print(f"{'':{HEADING_WIDTH}}[{name} is at update {update}]", file=sys.stderr, flush=True)
+            text = f"{name} is at update {update}"
+            # Only the log has the launcher's diagnosis of a hang.
+            hint = f"; see {RunDirectory(self.root / name).log}" if text == self._progress and update else ""
+            self._progress = text
+            print(f"{'':{HEADING_WIDTH}}[{text}{printable(hint)}]", file=sys.stderr, flush=True)
 
     def _show_log(self, name: str) -> None:
         log = RunDirectory(self.root / name).log
