@@ -11,6 +11,8 @@ from torch.utils.data import DataLoader
 from procguard.adapters.torch import Checkpointer
 from tests.adapters.torch.one_world import common, test_streams
 
+torch.multiprocessing.set_start_method("fork", force=True)  # any other method would run this script again
+
 features, accelerator = common.begin(), Accelerator(cpu=True)
 stream = test_streams.ForgetsItsBuffer() if "inexact" in features else test_streams.Counting()
 loader = accelerator.prepare(DataLoader(stream, 8, num_workers=2 * ("workers" in features)))

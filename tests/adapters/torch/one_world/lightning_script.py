@@ -12,6 +12,8 @@ from torch.utils.data import DataLoader
 
 from tests.adapters.torch.one_world import common
 
+torch.multiprocessing.set_start_method("fork", force=True)  # any other method would run this script again
+
 features = common.begin()
 lightning = import_module("pytorch_lightning" if "old-package" in features else "lightning.pytorch")
 workers = {"num_workers": 2, "persistent_workers": "persistent" in features} if "workers" in features else {}

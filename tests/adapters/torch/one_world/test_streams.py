@@ -242,10 +242,12 @@ def check(create_loader, directory, *, is_exact):
     assert seen + train(create_loader, directory) == train(create_loader)
 
 
+WORKERS = {"num_workers": 2, "multiprocessing_context": "fork"}
+"""Only forked workers share ``LOADED``."""
 LOADERS = {
     "main": {},
-    "workers": {"num_workers": 2},
-    "persistent": {"num_workers": 2, "persistent_workers": True},
+    "workers": WORKERS,
+    "persistent": {**WORKERS, "persistent_workers": True},
 }
 
 

@@ -14,6 +14,8 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from tests.adapters.torch.one_world import common
 
+torch.multiprocessing.set_start_method("fork", force=True)  # any other method would run this script again
+
 features = common.begin()
 options = {"num_train_epochs": int(os.environ.get("EPOCHS", "3")), "use_cpu": True}
 if "workers" in features:

@@ -19,6 +19,8 @@ from tests.adapters.torch.one_world.scenarios import common
 from tests.adapters.torch.one_world.scenarios.common import ACCUMULATION, BATCH, EPOCHS
 from tests.harness.devices import BACKEND, DEVICE, select_device, to_device
 
+torch.multiprocessing.set_start_method("fork", force=True)  # any other method would run this script again
+
 
 @torch.no_grad()
 def evaluate():

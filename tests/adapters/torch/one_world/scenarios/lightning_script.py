@@ -18,6 +18,8 @@ from torch.utils.data import DataLoader
 from tests.adapters.torch.one_world.scenarios import common
 from tests.harness.devices import DEVICE, select_device
 
+torch.multiprocessing.set_start_method("fork", force=True)  # any other method would run this script again
+
 
 def read_status():
     return trainer.strategy.manager.checkpoint_status()
