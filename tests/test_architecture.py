@@ -90,7 +90,6 @@ PURE = {
     "agent.node.machine",
     "agent.workers.safe_packages",
     "agent.workers.preload_plan",
-    "agent.workers.slow_restarts",
     "agent.workers.warm_policy",
     "agent.discovery.endpoints",
     "agent.workers.environment",

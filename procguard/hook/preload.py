@@ -34,8 +34,15 @@ from functools import wraps
 from itertools import takewhile
 from typing import Any
 
-from .distributions import is_installed_module
-from .import_log import SEEDED_KEY, STANDARD_LIBRARY, SYS_PATH_KEY, environment_diff, file_of, is_user_code
+from .import_log import (
+    SEEDED_KEY,
+    STANDARD_LIBRARY,
+    SYS_PATH_KEY,
+    environment_diff,
+    file_of,
+    is_installed_module,
+    is_user_code,
+)
 from .locations import unlisted_package
 from .side_effects import SideEffects, find_module_files
 

@@ -26,13 +26,12 @@ from typing import Any
 import psutil
 
 from procguard import hook
-from procguard.agent.workers import slow_restarts
 from procguard.agent.workers.hook import STARTUP_DIRECTORY, WorkerHook, query_hook
 from procguard.agent.workers.preload_plan import NodeImports, Plan
 from procguard.agent.workers.processes import WorkerStart
 from procguard.agent.workers.shared_imports import SharedImports, position_of
 from procguard.agent.workers.standby_process import PLACEHOLDER_TOKEN, StandbyProcess
-from procguard.agent.workers.warm_policy import Duty
+from procguard.agent.workers.warm_policy import Duty, explain_restart
 from procguard.containment.parts import STANDBY
 from procguard.process.spawn import Forker, MainProcess, environment_of
 from procguard.system.threads import start_thread
@@ -265,7 +264,7 @@ class Standby:
         if restart_s is not None and not self.remark:
             workers = self._query_all(starts, "import time").values()
             slowest: dict[str, float] = max(workers, key=lambda seconds: sum(seconds.values()), default={})
-            self.remark = slow_restarts.explain(restart_s, slowest, self._plan, self._cold_cause)
+            self.remark = explain_restart(restart_s, slowest, self._plan, self._cold_cause)
 
     def _preload_and_publish(self, plan: Plan, start: WorkerStart) -> None:
         self._needs_preload = False

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from procguard.agent.workers.preload_plan import Patch, Plan
-from procguard.agent.workers.slow_restarts import explain
-from procguard.hook.distributions import is_installed_module
+from procguard.agent.workers.warm_policy import explain_restart
+from procguard.hook.import_log import is_installed_module
 from tests.agent.workers.test_import_order import STANDBY, WORKER, python
 from tests.harness.waiting import until
 
@@ -83,11 +83,13 @@ def plan():
     [("mine", "your own code"), ("kornia", "--preload kornia"), ("reader", "RANK"), ("late", "__main__")],
 )
 def test_the_slowest_package_is_explained(plan, package, expected):
-    assert expected in explain(8.0, {"json": 0.5, package: 4.0}, plan, cold_cause="")
+    assert expected in explain_restart(8.0, {"json": 0.5, package: 4.0}, plan, cold_cause="")
 
 
 def test_a_lasting_cause_of_cold_starts_comes_first(plan):
-    assert explain(8.0, {"kornia": 5.0}, plan, cold_cause="of a wrapper").endswith("because of a wrapper")
+    assert explain_restart(8.0, {"kornia": 5.0}, plan, cold_cause="of a wrapper").endswith(
+        "because of a wrapper"
+    )
 
 
 @pytest.mark.parametrize(
@@ -96,7 +98,7 @@ def test_a_lasting_cause_of_cold_starts_comes_first(plan):
     ids=["less than half", "short", "the standby was not ready", "no answer"],
 )
 def test_other_restarts_get_no_line(plan, restart_s, import_s):
-    assert not explain(restart_s, import_s, plan, cold_cause="")
+    assert not explain_restart(restart_s, import_s, plan, cold_cause="")
 
 
 SCRIPT = """

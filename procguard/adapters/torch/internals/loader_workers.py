@@ -20,7 +20,7 @@ from torch.utils.data import dataloader
 
 from procguard.containment import error_log
 from procguard.containment.causes import must_propagate
-from procguard.system import fork_server
+from procguard.process import fork_server
 
 POLL_S = 0.25
 

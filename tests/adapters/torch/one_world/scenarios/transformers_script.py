@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import gc
+import multiprocessing
 
 gc.disable()  # collections would take a large share of the time of the imports
 
@@ -12,6 +13,8 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from tests.adapters.torch.one_world.scenarios import common
 from tests.harness.devices import ON_GPU, select_device
+
+multiprocessing.set_start_method("fork", force=True)  # any other method would run this script again
 
 
 def read_status():

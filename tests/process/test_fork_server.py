@@ -11,7 +11,7 @@ PROGRAM = """
 import os, signal
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
-from procguard.system import fork_server
+from procguard.process import fork_server
 
 context = get_context("forkserver")
 context.set_forkserver_preload(["json"])
