@@ -264,7 +264,8 @@ class Standby:
         if restart_s is not None and not self.remark:
             workers = self._query_all(starts, "import time").values()
             slowest: dict[str, float] = max(workers, key=lambda seconds: sum(seconds.values()), default={})
-            self.remark = explain_restart(restart_s, slowest, self._plan, self._cold_cause)
+            plan = self._plan if self.has_forked else None
+            self.remark = explain_restart(restart_s, slowest, plan, self._cold_cause)
 
     def _preload_and_publish(self, plan: Plan, start: WorkerStart) -> None:
         self._needs_preload = False

@@ -150,6 +150,7 @@ def explain_restart(
     Args:
         restart_s: the time from the start of the workers to their first step.
         import_s: the time that the slowest worker has spent importing, by package.
+        plan: what the standby had preloaded, or None after a cold start.
         cold_cause: a lasting reason for cold starts with its fix, if there is one.
     """
     total_s = min(sum(import_s.values()), restart_s)

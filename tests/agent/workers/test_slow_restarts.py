@@ -86,6 +86,10 @@ def test_the_slowest_package_is_explained(plan, package, expected):
     assert expected in explain_restart(8.0, {"json": 0.5, package: 4.0}, plan, cold_cause="")
 
 
+def test_a_cold_start_that_will_pass_gets_no_line():
+    assert not explain_restart(8.0, {"kornia": 5.0}, None, cold_cause="")
+
+
 def test_a_lasting_cause_of_cold_starts_comes_first(plan):
     assert explain_restart(8.0, {"kornia": 5.0}, plan, cold_cause="of a wrapper").endswith(
         "because of a wrapper"
