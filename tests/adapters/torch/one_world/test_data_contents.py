@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -135,7 +137,9 @@ def test_another_split_is_noticed_but_not_augmentation_or_a_hook(front_end, stop
 @pytest.mark.slow
 @STOPS
 @FRONT_ENDS
-def test_another_split_is_noticed_in_a_loader_with_workers(front_end, stop_at, comparisons):
+def test_another_split_is_noticed_in_a_loader_with_workers(front_end, stop_at, comparisons, request):
+    request.addfinalizer(partial(multiprocessing.set_start_method, multiprocessing.get_start_method(), True))
+    multiprocessing.set_start_method("fork", force=True)  # only forked workers see ``HIDDEN``
     check_splits(comparisons, front_end, 2, stop_at)
 
 
