@@ -25,10 +25,13 @@ def protect() -> None:
 def _ignore_sigterm() -> None:
     server_pid = os.getpid()
     previous = signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    # Linux keeps a blocked signal pending even if it is ignored, so a new child cannot miss one.
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
     def restore() -> None:
         if os.getppid() == server_pid:  # a grandchild keeps its own parent's handler
             signal.signal(signal.SIGTERM, previous)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 
     os.register_at_fork(after_in_child=restore)
 

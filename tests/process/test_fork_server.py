@@ -23,6 +23,14 @@ with ProcessPoolExecutor(1, context) as pool:
     assert pool.submit(signal.getsignal, signal.SIGTERM).result() is signal.SIG_DFL
 with ProcessPoolExecutor(1, context) as pool:
     assert pool.submit(os.getppid).result() == server
+for _ in range(30):  # the signal can arrive before the child has restored its handler
+    child = context.Process(target=signal.pause, daemon=True)
+    child.start()
+    child.terminate()
+    child.join(20)
+    code = child.exitcode
+    child.kill()
+    assert code == -signal.SIGTERM
 """
 
 
