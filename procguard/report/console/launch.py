@@ -132,6 +132,7 @@ class LaunchConsole:
             if self.recorder is not None:
                 self.recorder.set_warning(topic, text)
 
+    @CONSOLE.function(even_if_off=True)
     def explain_slow_restart(self, text: str) -> None:
         """Print ``text``, and keep it for the report. The last line does not repeat it."""
         log_lines([event_line(None, text)])
