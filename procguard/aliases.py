@@ -242,6 +242,7 @@ RENAMED = {
     "messages": {"Killed": "OperatorAnswer", "KillResult": "OperatorResult"},
     "ctrl_c": {"as_ever": "restore_default", "Working": "Interruptible"},
     "adapters.torch.verifying_manager": {"VerifyingManager": "TrainingManager"},
+    "cli.guard_table": {"Snapshot": "StatusJson"},
     "config.schema": {"Broken": "Violation"},
     "guard.process.exits": {"killed_late": "with_timeout_note"},
     "guard.process.log_file": {"LogFile.settle": "reconcile"},

@@ -152,7 +152,7 @@ PURE = {
     "lighthouse.incidents.log",
     "lighthouse.incidents.step_times",
     "lighthouse.join_requests",
-    "lighthouse.leases",
+    "lighthouse.heartbeats",
     "lighthouse.member_list",
     "lighthouse.members",
     "lighthouse.node_checks",

@@ -39,10 +39,10 @@ from procguard.lighthouse.events import (
     TurnEnded,
 )
 from procguard.lighthouse.health.monitor import HealthMonitor
+from procguard.lighthouse.heartbeats import Leases
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.incidents.accounts import Accounts
 from procguard.lighthouse.join_requests import JoinRequests
-from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.node_checks import NodeCheckResults
 from procguard.lighthouse.node_list import NodeList

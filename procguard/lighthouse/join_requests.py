@@ -18,8 +18,8 @@ from __future__ import annotations
 from procguard.lighthouse import admission
 from procguard.lighthouse.admission import Admission
 from procguard.lighthouse.events import LighthouseOptions, Outbox
+from procguard.lighthouse.heartbeats import Leases
 from procguard.lighthouse.ids import IdSequence
-from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList, drop_oldest
 from procguard.lighthouse.members import Job, Member, Slot, Trigger
 from procguard.lighthouse.quorum.standing import StandingQuorum

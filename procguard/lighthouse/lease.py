@@ -1,8 +1,7 @@
 """Stores the lighthouse's lease as numbered files in a job's checkpoint directory.
 
 The *lease* is the right of one launcher (a node's ``procguard-run``) to host the job's lighthouse. Its newest
-record names the holder and its address, so other launchers and commands find the lighthouse there. It is
-unrelated to the heartbeat timeouts in ``leases``.
+record names the holder and its address, so other launchers and commands find the lighthouse there.
 
 Taking, renewing and releasing the lease are one operation: create the next number exclusively. All functions
 can block on a hung file system or an unreachable bucket.

@@ -7,8 +7,8 @@ Each rank registers with a ``Hello`` message and is stored as a ``Slot``. A *tok
 rank's process. A rank's *listener* (its monitor process) subscribes to a unique ZeroMQ *topic*.
 
 This module handles the messages that end a member, such as ``Leave``, ``Obituary`` (a report that a process
-has exited) and an operator's ``Kill``. ``leases`` handles timeouts. All paths go through ``MemberList.end``,
-so each member ends exactly once and its peers get exactly one notification.
+has exited) and an operator's ``Kill``. ``heartbeats`` handles timeouts. All paths go through
+``MemberList.end``, so each member ends exactly once and its peers get exactly one notification.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ A *standing quorum* is reused across steps, so its members send no quorum reques
 
 ``TRANSITIONS`` covers every state change that a client can cause. Any other change fails an assertion.
 
-Other modules set most fields. ``join_requests`` creates members and slots, ``leases`` makes them suspect or
-alive again, ``member_list`` ends them, and ``quorum.requests`` stores their requests and quorums.
+Other modules set most fields. ``join_requests`` creates members and slots, ``heartbeats`` makes them suspect
+or alive again, ``member_list`` ends them, and ``quorum.requests`` stores their requests and quorums.
 """
 
 from __future__ import annotations

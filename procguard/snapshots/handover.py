@@ -17,7 +17,7 @@ import msgspec
 
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.layouts import STAGING
-from procguard.snapshots.slots import Snapshot
+from procguard.snapshots.slots import NodeSnapshot
 from procguard.system.decoding import resolved
 
 STALL_S = 60.0
@@ -45,7 +45,7 @@ class Handover:
         self._marker: Marker | None = None
         self._written_at = 0.0
 
-    def announce(self, snapshot: Snapshot) -> None:
+    def announce(self, snapshot: NodeSnapshot) -> None:
         self._write(Marker(snapshot.session, snapshot.step, tuple(snapshot.by_rank), 0))
 
     def record_progress(self) -> None:

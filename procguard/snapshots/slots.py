@@ -176,7 +176,7 @@ class SealedSlot(NamedTuple):
             yield piece
 
 
-class Snapshot(NamedTuple):
+class NodeSnapshot(NamedTuple):
     """This node's parts of one snapshot."""
 
     name: str
@@ -224,7 +224,10 @@ class Snapshot(NamedTuple):
         return any(done)
 
     def write_mirror(
-        self, mirror: Snapshot, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None
+        self,
+        mirror: NodeSnapshot,
+        directory: CheckpointDirectory,
+        on_progress: Callable[[], None] = lambda: None,
     ) -> bool:
         """Like ``write``, but for another node's parts. This node has the chunks that ``mirror`` omits."""
         copies = {
@@ -275,7 +278,7 @@ def session_of(snapshot: str) -> str:
     return snapshot.partition("-")[0]
 
 
-def snapshots_in(slots: Iterable[Slot]) -> list[Snapshot]:
+def snapshots_in(slots: Iterable[Slot]) -> list[NodeSnapshot]:
     """Return the snapshots that all ranks of this node completed, newest first.
 
     Snapshots that are suspected of crashing the worker come last.
@@ -284,7 +287,7 @@ def snapshots_in(slots: Iterable[Slot]) -> list[Snapshot]:
     for held in filter(None, (slot.read_sealed() for slot in slots)):
         part = held.metadata.part
         found.setdefault((part.snapshot, part.step), {})[part.rank] = held
-    snapshots = [Snapshot(name, step, held) for (name, step), held in found.items()]
+    snapshots = [NodeSnapshot(name, step, held) for (name, step), held in found.items()]
     complete = [
         snapshot for snapshot in snapshots if snapshot.by_rank.keys() >= set(snapshot.metadata.neighbors)
     ]

@@ -423,7 +423,7 @@ MUTANTS = (
     ),
     Mutant(
         "a late heartbeat revives a failed member",
-        "lighthouse.leases:Leases.heartbeat",
+        "lighthouse.heartbeats:Leases.heartbeat",
         "    if member.incarnation != heartbeat.incarnation or member.state > _SUSPECT:\n",
         "    if member.state > _SUSPECT:\n"
         "        member.state = MemberState.ALIVE\n"
@@ -439,7 +439,7 @@ MUTANTS = (
     ),
     Mutant(
         "a disconnect fails a member without a grace period",
-        "lighthouse.leases:Leases.connection_lost",
+        "lighthouse.heartbeats:Leases.connection_lost",
         "self._settings.disconnect_grace_s",
         "0.0",
     ),
@@ -630,7 +630,7 @@ MUTANTS = (
     ),
     Mutant(
         "all members of an unreachable standing quorum are marked as failed",
-        "lighthouse.leases:Leases._is_quorum_unreachable",
+        "lighthouse.heartbeats:Leases._is_quorum_unreachable",
         "if standing is None or standing.is_departure_published",
         "if True or standing.is_departure_published",
         _gentle,

@@ -27,7 +27,7 @@ from procguard.wire.messages import Phase
 _log = logging.getLogger(__name__)
 
 DEFAULT_PART = "default"
-Snapshot = dict[str, Any] | Exception
+StateReading = dict[str, Any] | Exception
 """Each part's state dict, or the exception raised while reading them. Tensors are not copied."""
 
 
@@ -164,7 +164,7 @@ class TrainState:
     def is_read_disallowed(self) -> bool:
         return self._is_disallowed
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> StateReading:
         """Read the state now, in case a peer heals from this replica during the step."""
         try:
             return self.parts()
@@ -172,7 +172,7 @@ class TrainState:
             record_failed_step(error)
             return without_frames(error)
 
-    def find_scalar_set_since(self, snapshot: Snapshot | None) -> str | None:
+    def find_scalar_set_since(self, snapshot: StateReading | None) -> str | None:
         """Return the key path of a state entry that the script has set since ``snapshot``, or None.
 
         Healing would overwrite the new value. Only numbers and strings outside ``may_differ`` are checked.
@@ -182,7 +182,7 @@ class TrainState:
         parts = {key: part for key, part in self.parts().items() if key in snapshot}
         return find_reassigned_scalar(snapshot, parts, self._may_differ)
 
-    def save(self, timeout_s: float = -1, snapshot: Snapshot | None = None) -> dict[str, Any]:
+    def save(self, timeout_s: float = -1, snapshot: StateReading | None = None) -> dict[str, Any]:
         """Return everything that a peer needs to heal from this replica.
 
         Raises:

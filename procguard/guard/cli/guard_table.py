@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from procguard.system.text import COLUMN_GAP, align, display_width, format_bytes, format_duration, printable
 
 Worker = Mapping[str, Any]
-Snapshot = Mapping[str, Any]
+StatusJson = Mapping[str, Any]
 
 WIDTH_MIN = 40
 """The layout never shrinks below this many columns."""
@@ -85,7 +85,7 @@ class _WorkerBlock(NamedTuple):
 
 
 def guard_lines(
-    snapshot: Snapshot, now: float, width: int | None = None, height: int | None = None
+    snapshot: StatusJson, now: float, width: int | None = None, height: int | None = None
 ) -> list[Line]:
     """Format the whole status display.
 
@@ -141,7 +141,7 @@ def _heading(
     return lines
 
 
-def _recovery_progress_lines(snapshot: Snapshot, now: float, width: int | None) -> list[Line]:
+def _recovery_progress_lines(snapshot: StatusJson, now: float, width: int | None) -> list[Line]:
     recovery = snapshot.get("recovery")
     if not recovery:
         return []
@@ -321,7 +321,7 @@ def describe_worker(worker: Worker, now: float) -> str:
 # --- helpers for ``status --watch``, ``tasks`` and ``events``
 
 
-def without_volatile_fields(snapshot: Snapshot) -> object:
+def without_volatile_fields(snapshot: StatusJson) -> object:
     """Drop the timestamp and the CPU and memory usage, so that snapshots can be compared for changes."""
     usage_keys = {"rss_bytes", "cpu_percent"}
     workers = [

@@ -69,7 +69,7 @@ class StandingQuorum:
         is_over: no further step can complete, because a member has exited or requested a new quorum.
         is_departure_published: the members have been notified that one of them failed or left.
         is_unreachable: all members went silent at the same time. The lighthouse itself may be cut off, so no
-            member is marked as failed yet. ``lighthouse.leases`` sets and clears this.
+            member is marked as failed yet. ``lighthouse.heartbeats`` sets and clears this.
         late_heartbeat_at: when a member's heartbeat last arrived after a long silence.
         outage_began_at: the start of the last silence of all members that such a heartbeat has ended.
         regroup: the last ``Regroup`` broadcast for this quorum.

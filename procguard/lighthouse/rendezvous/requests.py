@@ -20,8 +20,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from procguard.lighthouse.events import Outbox, SendMessage
+from procguard.lighthouse.heartbeats import Leases
 from procguard.lighthouse.ids import IdSequence
-from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job
 from procguard.lighthouse.rendezvous.formation import wait_timeout_s

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from procguard.lighthouse.leases import EVICTION_RECHECK_S
+from procguard.lighthouse.heartbeats import EVICTION_RECHECK_S
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Slot, Trigger
 from procguard.lighthouse.rendezvous.node_state import LiveNode

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from procguard.containment.parts import MIRRORS
 from procguard.snapshots.mirrors.service import MirrorService
-from procguard.snapshots.slots import RESUMES_MAX, SLOTS_PER_RANK, Slot, Snapshot, snapshots_in
+from procguard.snapshots.slots import RESUMES_MAX, SLOTS_PER_RANK, NodeSnapshot, Slot, snapshots_in
 from procguard.snapshots.storage.locations import Location
 
 
@@ -82,11 +82,11 @@ class SnapshotStore:
                 self._mirrors[path] = MirrorService(on_node_lost)
             return self._mirrors[path]
 
-    def snapshots(self, path: Location) -> list[Snapshot]:
+    def snapshots(self, path: Location) -> list[NodeSnapshot]:
         """Return this node's complete snapshots, newest first."""
         return snapshots_in(self._slots.get(path, ()))
 
-    def mirrors(self, path: Location) -> dict[str, Snapshot]:
+    def mirrors(self, path: Location) -> dict[str, NodeSnapshot]:
         """Return the complete mirrors that this node holds, by the name of their snapshot."""
         return {snapshot.name: snapshot for snapshot in snapshots_in(self._mirrors[path].store.slots)}
 

@@ -39,7 +39,7 @@ from procguard.snapshots.owners import check_owner
 from procguard.snapshots.server.endings import Endings
 from procguard.snapshots.server.store import SnapshotStore
 from procguard.snapshots.server.worker_writes import WorkerWrites
-from procguard.snapshots.slots import Overwritten, Snapshot
+from procguard.snapshots.slots import NodeSnapshot, Overwritten
 from procguard.snapshots.storage.locations import Location
 from procguard.system.logs import once_per_console
 from procguard.system.threads import start_thread
@@ -299,7 +299,7 @@ class SnapshotWriter:
                 self._write_snapshots(directory, snapshots, on_progress)
 
     def _write_mirrored(
-        self, directory: CheckpointDirectory, snapshots: list[Snapshot], check: Callable[[], None]
+        self, directory: CheckpointDirectory, snapshots: list[NodeSnapshot], check: Callable[[], None]
     ) -> None:
         """Write immediately, because some parts have only one copy left.
 
@@ -314,7 +314,7 @@ class SnapshotWriter:
             self.saved_mirror_step = mirrored_step
 
     def _write_snapshots(
-        self, directory: CheckpointDirectory, snapshots: list[Snapshot], on_progress: Callable[[], None]
+        self, directory: CheckpointDirectory, snapshots: list[NodeSnapshot], on_progress: Callable[[], None]
     ) -> None:
         """Try to complete a checkpoint from one of ``snapshots``, and log the result."""
         oldest_step = min(snapshot.step for snapshot in snapshots)
@@ -327,13 +327,13 @@ class SnapshotWriter:
     def _complete_checkpoint(
         self,
         directory: CheckpointDirectory,
-        snapshots: list[Snapshot],
+        snapshots: list[NodeSnapshot],
         oldest_step: int,
         on_progress: Callable[[], None],
     ) -> bool:
         """Prefer a checkpoint with every rank's part to a newer one without.
 
-        Like each ``write`` method of ``Snapshot``, return whether a whole checkpoint now exists.
+        Like each ``write`` method of ``NodeSnapshot``, return whether a whole checkpoint now exists.
         """
         mirrors = self._store.mirrors(directory.path)  # by a snapshot's name, which all nodes share
         # 1. Write this node's parts, and those of a node that is known to be lost. Continue with the older
@@ -363,12 +363,12 @@ class SnapshotWriter:
     def _directories(self) -> list[CheckpointDirectory]:
         return [CheckpointDirectory(path) for path in self._store.paths]
 
-    def _with_mirrors(self, path: Location) -> list[Snapshot]:
+    def _with_mirrors(self, path: Location) -> list[NodeSnapshot]:
         """Return this node's snapshots of which it also holds another node's part."""
         held = self._store.mirrors(path)
         return [snapshot for snapshot in self._store.snapshots(path) if snapshot.name in held]
 
-    def _unsaved(self, directory: CheckpointDirectory) -> list[Snapshot]:
+    def _unsaved(self, directory: CheckpointDirectory) -> list[NodeSnapshot]:
         """Return this node's snapshots, or nothing if the newest is on disk. Also sets ``directory.job``."""
         snapshots = self._store.snapshots(directory.path)
         # With ``job`` set, another job's checkpoint of a later step does not count as a save.

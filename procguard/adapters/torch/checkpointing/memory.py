@@ -20,7 +20,7 @@ from procguard.errors import UsageError
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.mirrors.link import MirrorLink
 from procguard.snapshots.server.client import SnapshotClient, socket_path
-from procguard.snapshots.slots import Slot, Snapshot, snapshots_in
+from procguard.snapshots.slots import NodeSnapshot, Slot, snapshots_in
 
 _log = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class SnapshotMemory:
             resources.callback(slot.close)
         self.buffers = [Buffer(slot) for slot in own]
 
-    def held_mirrors(self, stack: ExitStack) -> list[Snapshot]:
+    def held_mirrors(self, stack: ExitStack) -> list[NodeSnapshot]:
         """Return the mirrors that this node holds for another node. Closing ``stack`` closes them."""
         with suppress(OSError):
             if self.mirror_link is not None:

@@ -35,7 +35,7 @@ from procguard.snapshots.mirrors.link import CopyOutcome, MirrorLink
 from procguard.snapshots.mirrors.schedule import Pace, targets
 from procguard.snapshots.mirrors.transfer import Peer
 from procguard.snapshots.schedule import Vote
-from procguard.snapshots.slots import Slot, Snapshot
+from procguard.snapshots.slots import NodeSnapshot, Slot
 from procguard.system.decoding import resolved
 from procguard.system.network.addresses import reachable_address
 
@@ -95,7 +95,9 @@ class Mirroring:
         """Whether ``BufferPool`` may abandon the last mirror, which a resume prefers however old it is."""
         return self._failures >= FAILURES_MAX
 
-    def find_mirrored(self, own: list[Snapshot], mirrors: list[Snapshot] | None) -> Snapshot | None:
+    def find_mirrored(
+        self, own: list[NodeSnapshot], mirrors: list[NodeSnapshot] | None
+    ) -> NodeSnapshot | None:
         """Return the snapshot that all nodes have and that most of them hold a mirror of, if any. Collective.
 
         Only the first rank of a node passes the ``mirrors`` that the node holds.
@@ -109,7 +111,7 @@ class Mirroring:
             default=None,
         )
 
-    def pair(self, session: str, kept: Snapshot | None, *, is_wanted: bool) -> bool:
+    def pair(self, session: str, kept: NodeSnapshot | None, *, is_wanted: bool) -> bool:
         """Assign each node its target. Collective. Returns whether snapshots can be mirrored.
 
         ``kept`` is the result of ``find_mirrored``. Its missing mirrors are sent immediately.
@@ -129,7 +131,7 @@ class Mirroring:
         return is_paired
 
     @parts.MIRRORS.function()
-    def _connect(self, session: str, kept: Snapshot | None, addresses: list[_NodeAddress]) -> Peer | None:
+    def _connect(self, session: str, kept: NodeSnapshot | None, addresses: list[_NodeAddress]) -> Peer | None:
         """Prepare this rank's copies. Return their target, or None if that fails."""
         rank = self._ranks.rank
         peers = [address.peer for address in addresses]

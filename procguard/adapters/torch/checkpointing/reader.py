@@ -54,7 +54,7 @@ from procguard.snapshots.format import (
     leaves,
     skeleton,
 )
-from procguard.snapshots.slots import Snapshot
+from procguard.snapshots.slots import NodeSnapshot
 from procguard.snapshots.storage.interface import ReadInto
 from procguard.system.kernel_calls import pread_into
 
@@ -106,7 +106,7 @@ class Reader:
         self._verify_checksums = verify_checksums
 
     @classmethod
-    def of_snapshot(cls, snapshot: Snapshot, rank: int) -> Reader:
+    def of_snapshot(cls, snapshot: NodeSnapshot, rank: int) -> Reader:
         files = {
             holder: partial(pread_into, sealed.slot.descriptor) for holder, sealed in snapshot.by_rank.items()
         }

@@ -30,7 +30,7 @@ from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.fingerprint_format import decode
 from procguard.snapshots.finished import has_finished
 from procguard.snapshots.format import Damaged, Part, TensorNode, leaves, skeleton
-from procguard.snapshots.slots import RESUMES_MAX, Slot, Snapshot, session_of, snapshots_in
+from procguard.snapshots.slots import RESUMES_MAX, NodeSnapshot, Slot, session_of, snapshots_in
 from procguard.snapshots.storage.failures import use_directory
 from procguard.system.logs import once_per_console
 
@@ -82,7 +82,7 @@ class Resumption:
         directory: CheckpointDirectory,
         ranks: RankGroup,
         memory: SnapshotMemory,
-        mirrors: list[Snapshot] | None,
+        mirrors: list[NodeSnapshot] | None,
         *,
         is_only_replica: bool,
     ) -> None:
@@ -173,7 +173,11 @@ class Resumption:
         return fingerprint is not None and fingerprint.next_rates is not None and bool(fingerprint.updates)
 
     def _try_read(
-        self, step: int, snapshot: Snapshot | None, read: Callable[[Reader], dict[str, Any]], files: ExitStack
+        self,
+        step: int,
+        snapshot: NodeSnapshot | None,
+        read: Callable[[Reader], dict[str, Any]],
+        files: ExitStack,
     ) -> tuple[Reader, dict[str, Any]] | str:
         """Return the reader and the state, or an error message if the data is corrupt."""
         rank = self._ranks.rank

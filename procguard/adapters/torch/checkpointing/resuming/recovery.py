@@ -27,7 +27,7 @@ from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.snapshots import handover
 from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.handover import Marker
-from procguard.snapshots.slots import Snapshot, session_of
+from procguard.snapshots.slots import NodeSnapshot, session_of
 
 _log = logging.getLogger(__name__)
 
@@ -62,8 +62,8 @@ class SnapshotRecovery:
         self,
         directory: CheckpointDirectory,
         ranks: RankGroup,
-        snapshots: list[Snapshot],
-        mirrors: list[Snapshot],
+        snapshots: list[NodeSnapshot],
+        mirrors: list[NodeSnapshot],
     ) -> None:
         self._directory = directory
         self._ranks = ranks
@@ -101,7 +101,7 @@ class SnapshotRecovery:
                 break
         return 0
 
-    def _describe(self, snapshot: Snapshot) -> _Holding:
+    def _describe(self, snapshot: NodeSnapshot) -> _Holding:
         mirror = self._mirrors.get(snapshot.name)
         return _Holding(
             snapshot.name,
@@ -170,7 +170,7 @@ class SnapshotRecovery:
         self._ranks.gather(None)
         return bool(is_published())
 
-    def _stage_parts(self, own: Snapshot, holdings: list[_Holding]) -> None:
+    def _stage_parts(self, own: NodeSnapshot, holdings: list[_Holding]) -> None:
         """Write this node's parts, and also its mirror if the mirrored node is gone."""
         lost_ranks = set(range(holdings[0].size)).difference(*(holding.own for holding in holdings))
         mirror = self._mirrors.get(own.name)

@@ -30,7 +30,7 @@ from procguard.snapshots.directory import ReadChunk
 from procguard.snapshots.format import Part
 from procguard.snapshots.options import CheckpointOptions
 from procguard.snapshots.schedule import Plan, Schedule, Vote
-from procguard.snapshots.slots import SealedSlot, Slot, Snapshot, snapshots_in
+from procguard.snapshots.slots import NodeSnapshot, SealedSlot, Slot, snapshots_in
 
 _log = logging.getLogger(__name__)
 
@@ -95,7 +95,7 @@ class BufferPool:
             self._resumed_slot = None
 
     def start_mirroring(
-        self, resumed: Resumed | None, mirrors: list[Snapshot] | None, *, is_only_replica: bool
+        self, resumed: Resumed | None, mirrors: list[NodeSnapshot] | None, *, is_only_replica: bool
     ) -> Buffer | None:
         """Set up mirroring if the job can use it. Collective.
 
