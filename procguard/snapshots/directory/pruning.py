@@ -37,13 +37,13 @@ class PruningDirectory(DirectoryReader):
 
     def mark_damaged(self, step: int) -> None:
         """Rename a damaged checkpoint, so that it no longer counts as published and can be rewritten."""
-        self._layout.set_aside(step, "damaged")
+        self.set_aside(step, "damaged")
 
     def mark_diverged(self, step: int, replica: str) -> None:
         """Rename a checkpoint if ``replica`` wrote it, so that a healthy replica can save that step."""
         parts = self.parts(step)
         if parts.read(parts.ranks[0]).replica == replica:
-            self._layout.set_aside(step, "diverged")
+            self.set_aside(step, "diverged")
             _log.warning(
                 "Renamed %s to *.diverged-*, because replica %s wrote it", self.dir_of(step), replica
             )
