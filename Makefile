@@ -140,6 +140,12 @@ constraints: ## Pin the tests' packages to their newest versions (UPGRADE= keeps
 	sed -i -E '/^nvidia-ml-py=/b; /^(torch|triton|sympy|(cuda|nvidia)-[a-z0-9-]+)==/d' constraints/tests.txt
 	$(COMPILE) constraints/trackers.in --output-file constraints/trackers.txt
 
+# MODULE=snapshots.slots takes a minute or two. tests/mutation.py lists the modules.
+.PHONY: mutants
+mutants: $(TORCH_READY) $(READY) ## Plant bugs in MODULE, and list those that its tests miss
+	$(BIN)/python $(PIP_INSTALL) $(PINNED) mutmut==3.10.0
+	$(BIN)/python -m tests.mutation $(MODULE)
+
 check: lint test ## Run lint and test, before you submit a change
 
 # About three hours, on an idle machine. ONLY=quorum runs one benchmark, and ONLY=one_world.step one part.

@@ -9,7 +9,7 @@ import signal
 import tempfile
 
 import pytest
-from hypothesis import settings
+from hypothesis import Phase, settings
 from hypothesis.internal import conjecture
 
 from tests.harness.job import Job
@@ -127,6 +127,7 @@ def quick_start_of_subprocesses():
 # derandomize, and reject the run's seed.
 settings.register_profile("procguard", deadline=None, max_examples=50, print_blob=True, derandomize=False)
 settings.load_profile("procguard")
+settings.register_profile("without-shrinking", phases=[Phase.explicit, Phase.generate])  # for mutation.py
 
 # Newer Hypothesis versions also draw the literals of our imported modules. A test's examples would then
 # depend on unrelated edits, and on the tests that its worker has run before. No setting turns that off.

@@ -129,6 +129,11 @@ class TestNextQuorum:
         assert names(outcome) == "ac"
         assert outcome.excluded == ("b",)
 
+    def test_a_straggler_is_not_waited_for_twice_if_it_has_hung_in_a_collective(self) -> None:
+        live = [*map(requesting, "abc"), replace(idle("d"), is_hung=True)]
+        assert decide(live, quorum(*"abcde"), PLAIN).excluded == ("d",)
+        assert decide([*live, idle("e")], quorum(*"abcde"), PLAIN).only_for_stragglers
+
     def test_failed_members_are_not_waited_for(self) -> None:
         assert (
             names(decide([requesting("a"), requesting("b")], quorum("a", "b", "c", "d", "e"), PLAIN)) == "ab"
@@ -282,7 +287,7 @@ def test_the_quorum_rules_hold_for_random_member_states(
     enough_ask = len(waiting) >= conditions.min_replicas and 2 * len(waiting & counted) > len(counted)
 
     if isinstance(outcome, Waiting):
-        assert outcome.have < outcome.need
+        assert outcome.have < outcome.need and isinstance(outcome.need, int)
         assert set(outcome.missing) <= {m.replica_id for m in live} - waiting
         assert outcome.only_for_stragglers <= enough_ask
         assert not (enough_ask and incumbents and incumbents <= waiting), "previous members are blocked"
@@ -305,3 +310,13 @@ def test_no_second_quorum_forms_while_the_previous_one_may_be_training(statuses,
     for live in [status for status in statuses if status is not ABSENT], [*map(requesting, NAMES)]:
         assert isinstance(decide(live, previous, conditions), Waiting)
         assert decide_fast_path([None if m.suspect else m.request for m in live], conditions) is None
+
+
+@pytest.mark.parametrize("count", range(3))
+def test_the_fast_path_forms_each_quorum_that_all_members_of_a_settled_job_request(count):
+    live = [*map(requesting, NAMES[:count])]
+    for min_replicas, settling, is_restored in product(range(4), [False, True], [False, True]):
+        conditions = Conditions(min_replicas, settling, is_restored, join_timeout_expired=False)
+        outcome = decide(live, None, conditions)
+        expected = outcome if isinstance(outcome, Formed) else None
+        assert decide_fast_path([member.request for member in live], conditions) == expected

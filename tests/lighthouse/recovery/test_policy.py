@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from random import Random
 
 import pytest
@@ -11,7 +12,7 @@ from procguard.agent.command_line.options import parse
 from procguard.lighthouse.recovery.limits import limit_on_failure
 from procguard.lighthouse.recovery.nodes import Cluster
 from procguard.lighthouse.recovery.policy import MEMORY_EVIDENCE_S, STANDBY_BLAMED_S, Attempt, decide
-from procguard.wire.recovery_messages import AttemptReport, Decision
+from procguard.wire.recovery_messages import AttemptReport, Decision, RestartLimits
 from procguard.wire.rendezvous_messages import FailureOrigin, NodeHistory
 from tests.lighthouse.rendezvous.world import World
 
@@ -21,27 +22,31 @@ START_S = 10.0
 class Job:
     """Nodes "a" and "b" train, and have one rank each."""
 
-    def __init__(self, *options, spares=""):
+    def __init__(self, *options, spares="", is_shared=True):
+        self.is_shared = is_shared
         self.limits = build_plan(parse(["--checkpoint-dir=/run", *options, __file__], {}), {}).restart_limits
         self.names, self.members = f"ab{spares}", "ab"
         self.decision, self.nodes = Decision(), NodeHistory()
         self.restarts = self.step = 0
 
     def fail(self, trained_s=None, *, rank=None, link=False, is_warm=False, nan_ranks=(), oom_on="", **facts):
-        """An attempt with ``trained_s`` has reached a new step."""
+        """An attempt with ``trained_s`` has reached a new step. The nodes take turns to report facts."""
         if trained_s is not None:
             self.step += 1
             facts |= {"last_step": self.step, "trained_s": trained_s}
         report = AttemptReport(self.limits, self.decision.pause_s + START_S + (trained_s or 0), **facts)
-        reports = dict.fromkeys(self.members, report)
+        reports = dict.fromkeys(self.members, AttemptReport(self.limits))
+        reports[self.members[self.restarts % 2]] = report
         reports |= {self.members[number]: report._replace(nan_rank=number) for number in nan_ranks}
         reports |= dict.fromkeys(oom_on, report._replace(ran_out_of_memory=True))
         origin = None if rank is None else FailureOrigin(self.members[rank], rank)
         if link:
             origin = FailureOrigin(links=(tuple(self.members),))
         attempt = Attempt(self.decision, reports, self.restarts, not is_warm, is_warm, origin, self.nodes)
+        attempt = attempt._replace(is_decision_shared=self.is_shared)
         cluster = Cluster({name: name for name in self.names}, self.names, self.members, 2, 2, True)
         self.decision, (chosen, self.nodes) = decide(attempt, cluster)
+        assert "None" not in f"{self.decision.reason} {self.nodes.actions}"
         joining = [name for name in chosen if name not in self.members]
         self.members = "".join(name if name in chosen else joining.pop() for name in self.members)
         self.restarts += not is_warm
@@ -78,11 +83,14 @@ def test_an_explicit_limit_on_stalled_restarts_is_exact(limit):
     job = Job(f"--stalled-restarts={limit}", spares="stuvwxyz")
     job.fail(1e6)
     assert len(job.restarts_until_the_end(rank=1)) == limit
-    assert not job.nodes.excluded
+    assert not job.nodes.excluded and "--stalled-restarts" in job.decision.reason
+    assert job.decision.history.highest_step == 1
+    assert re.findall(r"\d+", job.decision.reason) == [str(limit), "1"]
 
 
-def test_a_script_that_reports_no_steps_restarts_as_under_torchrun():
-    job = Job("--max-restarts=500")
+@pytest.mark.parametrize("options", [[], ["--stalled-restarts=1"]])
+def test_a_script_that_reports_no_steps_restarts_as_under_torchrun(options):
+    job = Job("--max-restarts=500", *options)
     assert [decision.pause_s for decision in job.restarts_until_the_end()] == [0] * 100
 
 
@@ -104,14 +112,27 @@ def test_the_standby_is_blamed_only_if_cold_succeeds_and_only_for_a_while(fails_
     if fails_cold:
         assert job.fail().is_cold
     assert job.fail(100).is_cold != fails_cold
+    assert job.decision.is_escalation != fails_cold
+    assert job.fail(STANDBY_BLAMED_S - 100.5 - 2 * START_S).is_cold != fails_cold
+    assert not job.decision.is_escalation
+    assert not job.fail(0).is_cold
+
+
+def test_a_cold_retry_blames_the_standby_only_if_nothing_else_has_changed():
+    assert not Job().fail(is_warm=True, oom_on="a").is_cold_retry
+    attempt = Attempt(Decision(), {}, has_failed_warm=True)
+    assert not decide(attempt, Cluster({"a": "a", "s": "s"}, "as", "a", 2, 2)).decision.is_cold_retry
+    job = Job()
+    assert job.fail(is_warm=True).is_cold_retry
     assert not job.fail(STANDBY_BLAMED_S).is_cold
 
 
 def test_an_oom_kill_frees_the_memory_for_a_day_and_blames_no_node():
     job = Job(spares="s")
     assert job.fail(100, rank=0, ran_out_of_memory=True).frees_memory and not job.nodes.failures
-    assert job.fail(100).frees_memory
-    assert not job.fail(MEMORY_EVIDENCE_S).frees_memory
+    assert job.decision.is_escalation
+    assert job.fail(MEMORY_EVIDENCE_S - START_S - 0.5).frees_memory and not job.decision.is_escalation
+    assert not job.fail(0).frees_memory and job.decision.is_escalation
 
 
 @pytest.mark.parametrize("node", "ab")
@@ -122,6 +143,28 @@ def test_an_oom_kill_on_one_node_frees_the_memory_of_all(node):
 def test_a_script_that_leaks_memory_gets_its_snapshots_back():
     job = Job()
     assert [job.fail(100, ran_out_of_memory=True).frees_memory for _ in range(4)] == [True] + [False] * 3
+    assert job.fail(MEMORY_EVIDENCE_S, ran_out_of_memory=True).frees_memory
+
+
+def test_a_leaking_script_loses_its_snapshots_once_more_before_the_job_ends():
+    job = Job()
+    for _ in range(2):
+        job.fail(0, oom_on="a")
+    decisions = job.restarts_until_the_end(oom_on="a")
+    assert [decision.frees_memory for decision in decisions] == [False, False, True]
+
+
+def test_freeing_the_memory_is_worth_one_attempt_beyond_the_limit():
+    job = Job()
+    for trained_s in (0, None, None):
+        job.fail(trained_s)
+    assert job.fail(oom_on="a").frees_memory and job.fail().ends_job
+
+
+def test_nodes_that_do_not_share_the_decision_keep_their_buffers_and_repeat_no_nan():
+    job = Job(spares="s", is_shared=False)
+    assert not job.fail(100, rank=0, oom_on="a").frees_memory and job.nodes.failures == ("a",)
+    assert not job.fail(100, has_nan=True).retries_nan
 
 
 def test_even_a_new_job_tries_every_spare_before_it_ends():
@@ -155,6 +198,21 @@ def test_a_nan_that_no_single_node_explains_is_accepted_without_blame(sources, m
 
 def test_a_nan_is_repeated_only_once_without_a_spare():
     assert not Job().fail(0, has_nan=True).retries_nan
+
+
+def test_a_nan_is_repeated_without_a_pause_and_despite_other_failures():
+    job = Job(spares="s")
+    job.fail(1000)
+    assert job.fail(has_nan=True, last_step=1).pause_s == 0
+    assert job.fail().retries_nan
+
+
+@pytest.mark.parametrize(("options", "stalled"), [([], 0), (["--stalled-restarts=1"], 1)])
+def test_a_repeated_nan_counts_only_toward_an_explicit_limit(options, stalled):
+    job = Job(*options, spares="s")
+    job.fail(0, has_nan=True)
+    decision = job.fail(has_nan=True, has_repeated_nan=True, nan_ranks=[1], last_step=1)
+    assert decision.history.incident.stalled_restarts == stalled and not decision.ends_job
 
 
 def test_any_sequence_of_failures_without_progress_ends_the_job():
@@ -194,3 +252,84 @@ def test_an_explicit_limit_on_stalled_restarts_also_holds_after_a_relaunch():
     job = Job("--stalled-restarts=1")
     job.fail(earlier_launches_s=1000)
     assert len(job.restarts_until_the_end(earlier_launches_s=1000)) == 1
+
+
+def test_restarts_without_a_step_are_limited_and_even_a_repeated_step_renews_them():
+    job = Job()
+    job.limits = RestartLimits(stepless=4)
+    job.fail(0)
+    job.fail(has_resumed=True)
+    job.fail(last_step=1)
+    assert job.decision.history.incident.failed_resumes == 0
+    assert len(job.restarts_until_the_end()) == 4
+    assert "4" in job.decision.reason and "--max-restarts" in job.decision.reason
+
+
+@pytest.mark.parametrize("progress", [{"trained_s": 0}, {"has_timers": True, "has_renewed_timer": True}])
+def test_a_renewed_timer_is_progress_like_a_new_step(progress):
+    job = Job("--stalled-restarts=2", "--max-restarts=500")
+    for _ in range(3):
+        assert not (job.fail(**progress).ends_job or job.fail().ends_job)
+    assert limit_on_failure(job.decision, AttemptReport(job.limits), job.restarts) == "--stalled-restarts"
+    assert job.fail().ends_job
+
+
+@pytest.mark.parametrize("failed_resumes", [0, 1, 2])
+def test_the_last_allowed_restart_takes_an_older_state_only_after_two_failed_resumes(failed_resumes):
+    job = Job("--max-restarts=4")
+    job.fail(1000)
+    decisions = [job.fail(has_resumed=number < failed_resumes) for number in range(3)]
+    assert [decision.uses_older_state for decision in decisions] == [False, False, failed_resumes == 2]
+
+
+@pytest.mark.parametrize("rank", [None, 1])
+def test_a_spare_postpones_the_older_state_only_if_a_node_is_suspected(rank):
+    job = Job(spares="s")
+    job.fail(0)
+    job.fail(has_resumed=True)
+    decision = job.fail(has_resumed=True, rank=rank)
+    assert decision.has_spare and decision.uses_older_state == decision.is_escalation == (rank is None)
+
+
+def test_a_high_limit_keeps_pausing_after_the_retry_period():
+    job = Job("--stalled-restarts=9", "--max-restarts=500")
+    job.fail(1)
+    assert [decision.pause_s for decision in job.restarts_until_the_end()] == [0] * 6 + [1] * 3
+
+
+@pytest.mark.parametrize("fault", [{"rank": 1}, {"link": True}])
+def test_the_search_for_a_faulty_node_takes_no_pause_and_none_of_the_retry_period(fault):
+    job = Job(spares="s")
+    job.fail(1000, rank=1)
+    job.fail()
+    decision = job.fail(**fault)
+    assert job.members == "as" and not (decision.pause_s or decision.is_escalation or decision.has_spare)
+    assert decision.history.incident.lasted_s == START_S
+    assert decision.history.incident.replaced == ("b",)
+
+
+@pytest.mark.parametrize(
+    ("facts", "used"), [({"earlier_launches_s": 1}, "bssb"), ({}, "bsss"), ({"trained_s": 1}, "bsss")]
+)
+def test_nodes_take_turns_only_if_a_script_that_reports_steps_completes_none(facts, used):
+    job = Job("--max-restarts=500", spares="s")
+    for expected in used:
+        job.fail(rank=1, **facts)
+        assert job.members[1] == expected
+
+
+def test_time_passes_for_an_attempt_that_no_node_has_reported():
+    job = Job()
+    job.fail(100, rank=0)
+    job.fail(oom_on="a")
+    attempt = Attempt(job.decision, {}, node_history=job.nodes, ran_s=MEMORY_EVIDENCE_S)
+    decision, placement = decide(attempt, Cluster({"a": "a"}, "a", "a", 1, 1))
+    assert not (decision.frees_memory or decision.pause_s or placement.history.failures)
+
+
+@pytest.mark.parametrize(("members", "expected"), [("ab", "ab"), ("", "a")])
+def test_a_job_that_ends_takes_no_more_nodes_than_it_needs_to_report_that(members, expected):
+    attempt = Attempt(Decision(), {"a": AttemptReport(RestartLimits(stepless=0))}, has_failed=True)
+    cluster = Cluster({name: name for name in "abs"}, "abs", members, min_nodes=1, max_nodes=3)
+    decision, placement = decide(attempt, cluster)
+    assert decision.ends_job and placement.nodes == tuple(expected)

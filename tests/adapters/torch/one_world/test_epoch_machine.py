@@ -30,6 +30,8 @@ def test_each_batch_with_updates_is_one_step_that_ends_once_even_after_an_evalua
             machine.batch_fetched(is_evaluation=False)
             for _ in range(updates):
                 machine.updated()
+        assert machine.has_epoch_read_loader == bool(batches)
+        assert machine.has_epoch_trained == any(batches)
         machine.batch_fetched(is_evaluation=True)
         machine.end_epoch()
         machine.begin_epoch()
@@ -48,13 +50,38 @@ def test_only_a_loop_that_has_updated_keeps_its_step_and_epoch_after_an_error(ha
         machine.updated()
     machine.error_raised()
     assert machine.phase is phase
+    assert machine.is_in_loop
     machine.stop_training()
+    assert machine.phase is Phase.CLOSING
     machine.end_epoch()
     assert machine.epoch == epoch
+    machine.close()
+    machine.stop_training()
+    assert machine.phase is Phase.CLOSED
 
 
 def test_a_loop_runs_once_and_ends_no_step_before_that():
     with pytest.raises(UsageError, match="already run"):
         running().begin()
-    with pytest.raises(UsageError, match="train inside"):
-        EpochMachine().end_step()
+    unused = EpochMachine()
+    for _ in range(2):
+        with pytest.raises(UsageError, match="train inside"):
+            unused.end_step()
+        unused.stop_training()
+    assert not (unused.has_epoch_trained or unused.has_epoch_read_loader)
+
+
+@pytest.mark.parametrize("has_updated", [False, True])
+def test_a_rank_with_fewer_batches_ends_its_peers_step_and_counts_what_it_has_missed(has_updated):
+    machine = running()
+    assert machine.missed_steps == 0
+    if has_updated:
+        machine.updated()
+    machine.peers_wait()
+    assert machine.is_step_complete
+    machine.end_step()
+    assert not machine.is_step_complete
+    assert machine.updated() != has_updated
+    for step in (5, 3):
+        machine.job_reached(step)
+    assert (machine.steps, machine.missed_steps) == (1, 4)
