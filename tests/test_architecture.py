@@ -41,6 +41,7 @@ PURE = {
     "snapshots.trainings.identity",
     "rehearsal.comparison",
     "rehearsal.file_comparison",
+    "rehearsal.noise",
     "rehearsal.numbering",
     "rehearsal.plan",
     "rehearsal.records",

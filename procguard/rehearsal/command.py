@@ -112,6 +112,9 @@ class Rehearsal:
 
     def _run_reference(self, name: str, first: Run | None = None) -> Run:
         run = self._run(name, first)
+        if run.stopped_for:
+            self._show_log(name)
+            raise Inconclusive(f"even without a fault, {run.stopped_for}")
         if run.exit_code:
             self._show_log(name)
             raise Inconclusive(f"the job exits with {run.exit_code} even without a fault.")

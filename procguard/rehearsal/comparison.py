@@ -1,6 +1,6 @@
 """Compares the run that had faults with the references.
 
-Whatever two references agree in is compared exactly. Noisy gradients are compared by their distance.
+Whatever two references agree in is compared exactly. ``noise`` compares the rest by distance.
 
 A *reference* is a rehearsal's run without faults. Runs are compared at each optimizer update, in *aspects*
 such as the weights and the batch.
@@ -8,7 +8,6 @@ such as the weights and the batch.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -21,11 +20,6 @@ RATES = "learning rates"
 LENGTH = "number of updates"
 INITIAL_WEIGHTS = "initial weights"
 _FIELDS = {WEIGHTS: "after", BATCHES: "batch", RATES: "rates"}
-TOLERANCE_MIN = 0.1
-"""Even a rounding error can flip an activation, and so change a gradient by a few percent."""
-NOISE_FACTOR = 10
-NOISE_UPDATES = 5
-"""The noise is measured over at least this many updates, since a single one can agree by chance."""
 
 
 class Difference(NamedTuple):
@@ -33,14 +27,6 @@ class Difference(NamedTuple):
     rank: int
     aspects: list[str]
     """Names such as ``BATCHES``."""
-
-
-class Deviation(NamedTuple):
-    """The relative distance between two samples of an update's gradients, and how much noise can explain."""
-
-    update: int
-    distance: float
-    tolerance: float
 
 
 def reproducible_aspects(references: Sequence[Run]) -> list[str]:
@@ -107,45 +93,3 @@ def repeated_updates(run: Run, faults: int) -> Iterator[tuple[Update, Update]]:
             update.number: update for count in range(faults) for update in run.by_rank(count).get(rank, [])
         }
         yield from ((earlier[update.number], update) for update in updates if update.number in earlier)
-
-
-def repeated_gradients(references: Sequence[Run], run: Run, faults: int) -> list[Deviation]:
-    """Compare the updates that were repeated with the same weights, and so have only one step's noise."""
-    noise = 0.0
-    second = references[-1].by_rank()
-    for rank, updates in references[0].by_rank().items():
-        for update, other in zip(updates, second.get(rank, []), strict=False):
-            if (update.before, update.batch) == (other.before, other.batch):
-                noise = max(noise, _distance(update, other))
-    return [
-        Deviation(update.number, _distance(earlier, update), _tolerance(noise))
-        for earlier, update in repeated_updates(run, faults)
-        if earlier.before == update.before and earlier.gradients and update.gradients
-    ]
-
-
-def gradients_against_reference(references: Sequence[Run], run: Run) -> Iterator[Deviation]:
-    """Compare all updates with the reference. Noise makes runs drift apart, so only a jump is significant."""
-    for rank, expected in references[0].by_rank().items():
-        between_references = list(map(_distance, expected, references[-1].by_rank().get(rank, [])))
-        drift = 0.0
-        for faults in range(run.faults + 1):
-            for update in run.by_rank(faults).get(rank, []):
-                if update.number <= len(between_references):
-                    distance = _distance(expected[update.number - 1], update)
-                    noise = max(drift, *between_references[: update.number + NOISE_UPDATES])
-                    yield Deviation(update.number, distance, _tolerance(noise))
-                    drift = max(drift, distance)
-
-
-def _tolerance(noise: float) -> float:
-    return max(TOLERANCE_MIN, NOISE_FACTOR * noise)
-
-
-def _distance(first: Update, second: Update) -> float:
-    if first.gradients == second.gradients or not (first.gradients and second.gradients):
-        return 0.0
-    if len(first.gradients) != len(second.gradients):  # other parameters are trained
-        return 1.0
-    size = max(math.hypot(*first.gradients), math.hypot(*second.gradients))
-    return math.dist(first.gradients, second.gradients) / size

@@ -16,6 +16,8 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from procguard.rehearsal.records import CHECKSUM, Attempt, Output
 from procguard.rehearsal.tensor_files import file_checksum, leaves_of, tensors_in
 
@@ -75,8 +77,10 @@ def _read(path: Path, run_directory: Path) -> Output:
         return Output(is_log=True)
     if (tensors := tensors_in(path)) is not None:
         # Lightning keys its best scores by the paths of their files.
-        values = {name.replace(str(run_directory), ""): value for name, value in tensors.items()}
-        return _from_values(values, has_tensors=any(value.startswith(CHECKSUM) for value in values.values()))
+        values = {name.replace(str(run_directory), ""): value for name, value in tensors.values.items()}
+        has_tensors = any(value.startswith(CHECKSUM) for value in values.values())
+        samples = {name: sample for name, sample in tensors.samples.items() if name in values}
+        return replace(_from_values(values, has_tensors=has_tensors), samples=samples)
     is_model = bool(_MODEL_NAME.search(path.name))
     if path.stat().st_size > TEXT_BYTES_MAX:
         with path.open("rb") as file:

@@ -129,6 +129,8 @@ class Output(Struct, frozen=True):
     has_tensors: bool = False
     is_log: bool = False
     """Whether it records times, so that no two runs can be expected to agree."""
+    samples: dict[str, list[float]] = {}
+    """The first elements of each floating-point tensor, for a comparison despite noise."""
 
 
 class Run(Struct):

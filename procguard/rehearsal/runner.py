@@ -25,10 +25,12 @@ from procguard.system.text import format_duration
 POLL_S = 0.1
 RESTART_ALLOWANCE_S = 180.0
 """A run hangs if it makes no update for this long, plus twice the time of the whole reference."""
+SILENCE_ALLOWANCE_S = 600.0
+"""The first reference hangs if it neither updates nor prints for this long, plus twice its time so far."""
 
 
 class Runner:
-    """One run. With a ``reference``, it ends a job that hangs or never finishes."""
+    """One run. It ends a job that hangs, or that trains for far longer than its ``reference``."""
 
     def __init__(
         self,
@@ -70,8 +72,9 @@ class Runner:
 
     def _watch(self, launcher: subprocess.Popen[bytes]) -> None:
         run = self._run
-        recorded = 0
-        updated_at = time.monotonic()
+        progress = 0
+        began_at = time.monotonic()
+        progressed_at = began_at
         while not run.stopped_for:
             time.sleep(POLL_S)
             exit_code = launcher.poll()
@@ -86,19 +89,31 @@ class Runner:
             if injected and injected[-1].kind is FaultKind.PREEMPTION and not self._was_preempted:
                 self._was_preempted = True
                 launcher.terminate()
-            if (count := sum(len(attempt.updates) for attempt in run.attempts)) != recorded:
-                recorded = count
-                updated_at = time.monotonic()
+            if (count := self._count_progress()) != progress:
+                progress = count
+                progressed_at = time.monotonic()
             reached = max(lengths_of(run).values(), default=0)
             self._show_progress(reached)
-            run.stopped_for = self._reason_to_stop(reached, time.monotonic() - updated_at)
+            run.stopped_for = self._reason_to_stop(
+                reached, busy_s=progressed_at - began_at, idle_s=time.monotonic() - progressed_at
+            )
 
-    def _reason_to_stop(self, reached: int, idle_s: float) -> str:
-        if self._reference is None:
+    def _count_progress(self) -> int:
+        count = sum(len(attempt.updates) for attempt in self._run.attempts)
+        if self._reference is None:  # nothing shows yet how long the script evaluates
+            count += self._directory.log.stat().st_size
+        return count
+
+    def _reason_to_stop(self, reached: int, *, busy_s: float, idle_s: float) -> str:
+        if self._reference is not None:
+            expected = max(lengths_of(self._reference).values())
+            if reached > 2 * expected:
+                return f"more than {2 * expected} updates instead of {expected}."
+            allowed_s = RESTART_ALLOWANCE_S + 2 * self._reference.duration_s
+        elif reached:
+            allowed_s = SILENCE_ALLOWANCE_S + 2 * busy_s
+        else:  # a download or a compilation can take any time
             return ""
-        expected = max(lengths_of(self._reference).values())
-        if reached > 2 * expected:
-            return f"more than {2 * expected} updates instead of {expected}."
-        if idle_s > RESTART_ALLOWANCE_S + 2 * self._reference.duration_s:
+        if idle_s > allowed_s:
             return f"the job hung for {format_duration(idle_s)} after update {reached}."
         return ""

@@ -20,6 +20,8 @@ from procguard.rehearsal.numbering import first_resumed
 from procguard.rehearsal.records import CHECKSUM, Attempt, Kind, Run, Update
 
 UPDATES_PER_STEP_MAX = 4
+LOADER_RNG = "PyTorch's RNG state"
+"""Each pass of a ``DataLoader`` draws a seed from it, whether or not it needs one."""
 
 
 class Suspect(NamedTuple):
@@ -39,6 +41,8 @@ class Suspect(NamedTuple):
     is_noisy: bool
     """Whether it differs between runs without a fault."""
     changes_each_step: bool
+    holds_tensors: bool
+    """Whether it is a container that had tensors before the fault, as a lazily created average does."""
 
     @property
     def kind(self) -> Kind:
@@ -51,12 +55,21 @@ class Suspect(NamedTuple):
         If training depended on such a value, the rehearsal's own steps would be likely to show that.
         """
         if self.kind is Kind.GLOBAL_RNG:
-            return not self.changes_each_step
+            return self.label == LOADER_RNG and not self.changes_each_step
+        if self.kind is Kind.TENSOR:  # a cache that the script fills again
+            return not (self.is_noisy or self.is_lasting)
         if self.kind is not Kind.PLAIN:
             return False
+        if self.holds_tensors:
+            return self.is_periodic
         if self.is_noisy:
             return self.changes_each_step
         return self.is_periodic or not self.is_lasting
+
+    @property
+    def is_count(self) -> bool:
+        """Whether it is a plain value that is the same in every run, as a count of tokens is."""
+        return self.kind is Kind.PLAIN and not (self.is_noisy or self.holds_tensors)
 
     @property
     def is_setting(self) -> bool:
@@ -234,6 +247,10 @@ class _Resume:
             is_lasting=label in self._lasting,
             is_noisy=label in self._noisy,
             changes_each_step=len(later) * UPDATES_PER_STEP_MAX >= self._length,
+            holds_tensors=any(
+                item.startswith(f"{_path_of(label)}[") and Kind.of(value) in (Kind.TENSOR, Kind.WEIGHTS)
+                for item, value in self._reference.items()
+            ),
         )
 
 
@@ -280,7 +297,11 @@ def _without_members(suspects: Sequence[Suspect]) -> list[Suspect]:
     for suspect in suspects:
         if not suspect.label.startswith(prefixes):
             kept.append(suspect)
-            # A label is an expression in backticks, followed by its file in parentheses.
-            path = suspect.label.rpartition("` (")[0]
+            path = _path_of(suspect.label)
             prefixes += (f"{path}.", f"{path}[")
     return kept
+
+
+def _path_of(label: str) -> str:
+    """Return how the labels of a variable's members begin. A label is "`expression` (file)"."""
+    return label.rpartition("` (")[0]

@@ -9,21 +9,51 @@ from __future__ import annotations
 
 import json
 import pickle  # noqa: TID251  # every class and function is replaced by ``_Inert``
+import struct
 import zipfile
 import zlib
 from collections.abc import Iterator
-from math import prod
+from math import isfinite, prod
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from procguard.rehearsal.records import CHECKSUM
 
 CHUNK_BYTES = 8 << 20
 HEADER_BYTES_MAX = 100 << 20
+SAMPLE_BYTES = 128
+_FLOAT_CODES = {
+    "HalfStorage": "e",
+    "FloatStorage": "f",
+    "DoubleStorage": "d",
+    "F16": "e",
+    "F32": "f",
+    "F64": "d",
+}
+"""The formats for ``struct``, by the names of the types in ``torch.save`` and in safetensors."""
+_BFLOAT16 = ("BFloat16Storage", "BF16")
 
 
-def tensors_in(path: Path) -> dict[str, str] | None:
-    """Return a checksum of each tensor by its name, or None if the file has another format."""
+class Tensors(NamedTuple):
+    """The contents of a file, by name."""
+
+    values: dict[str, str]
+    """The checksums of its tensors, and its top-level numbers."""
+    samples: dict[str, list[float]]
+
+    def add_sample(self, name: str, dtype: str, head: bytes) -> None:
+        """Decode the first bytes of a tensor, if they are finite floating-point numbers."""
+        if dtype in _BFLOAT16:  # the upper half of a float32
+            head = b"".join(bytes(2) + head[start : start + 2] for start in range(0, len(head), 2))
+            dtype = "F32"
+        if dtype in _FLOAT_CODES:
+            sample = [number for (number,) in struct.iter_unpack(f"<{_FLOAT_CODES[dtype]}", head)]
+            if sample and all(map(isfinite, sample)):
+                self.samples[name] = sample
+
+
+def tensors_in(path: Path) -> Tensors | None:
+    """Return the contents of a file with tensors, or None if it has another format."""
     try:
         if path.suffix == ".safetensors":
             return _safetensors(path)
@@ -60,8 +90,8 @@ def leaves_of(value: Any, name: str = "", ancestors: tuple[int, ...] = ()) -> It
         yield name, value
 
 
-def _safetensors(path: Path) -> dict[str, str]:
-    checksums = {}
+def _safetensors(path: Path) -> Tensors:
+    tensors = Tensors({}, {})
     with path.open("rb") as file:
         header = json.loads(file.read(min(HEADER_BYTES_MAX, int.from_bytes(file.read(8), "little"))))
         header.pop("__metadata__", None)
@@ -70,8 +100,10 @@ def _safetensors(path: Path) -> dict[str, str]:
             start, stop = entry["data_offsets"]
             file.seek(first_byte + start)
             layout = f"{entry['dtype']} {entry['shape']}".encode()
-            checksums[name] = f"{CHECKSUM}{zlib.crc32(layout, file_checksum(file, stop - start))}"
-    return checksums
+            tensors.values[name] = f"{CHECKSUM}{zlib.crc32(layout, file_checksum(file, stop - start))}"
+            file.seek(first_byte + start)
+            tensors.add_sample(name, entry["dtype"], file.read(min(SAMPLE_BYTES, stop - start)))
+    return tensors
 
 
 class _Inert:
@@ -115,27 +147,27 @@ class _InertUnpickler(pickle.Unpickler):
         return storage
 
 
-def _torch_tensors(archive: zipfile.ZipFile) -> dict[str, str]:
+def _torch_tensors(archive: zipfile.ZipFile) -> Tensors:
     root = archive.namelist()[0].partition("/")[0]
     if f"{root}/data.pkl" not in archive.namelist():  # such as NumPy's
-        return {member.filename: f"{CHECKSUM}{member.CRC}" for member in archive.infolist()}
+        return Tensors({member.filename: f"{CHECKSUM}{member.CRC}" for member in archive.infolist()}, {})
     with archive.open(f"{root}/data.pkl") as file:
         content = _InertUnpickler(file).load()
-    values = {}
+    tensors = Tensors({}, {})
     for name, leaf in leaves_of(content):
         if isinstance(leaf, _Inert) and leaf.is_array:
-            values[name or "its array"] = (
+            tensors.values[name or "its array"] = (
                 f"{CHECKSUM}{zlib.crc32(ascii(list(leaves_of(leaf.state))).encode())}"
             )
         elif isinstance(leaf, _Inert):
-            values[name or "its tensor"] = f"{CHECKSUM}{_tensor_checksum(archive, root, leaf)}"
+            _add_tensor(tensors, name or "its tensor", archive, root, leaf)
         elif type(leaf) in (int, float) and "." not in name:  # deeper numbers are a framework's bookkeeping
-            values[name or "its value"] = str(leaf)
-    return values
+            tensors.values[name or "its value"] = str(leaf)
+    return tensors
 
 
-def _tensor_checksum(archive: zipfile.ZipFile, root: str, tensor: _Inert) -> int:
-    """Return a checksum of a stored tensor's type, shape and values.
+def _add_tensor(tensors: Tensors, name: str, archive: zipfile.ZipFile, root: str, tensor: _Inert) -> None:
+    """Add a stored tensor's sample, and a checksum of its type, shape and values.
 
     A resumed tensor may have other strides, or another place in its storage, so only its values count.
     """
@@ -149,6 +181,8 @@ def _tensor_checksum(archive: zipfile.ZipFile, root: str, tensor: _Inert) -> int
         # The ZIP file already has a checksum of the whole storage. An untyped one does not reveal its item
         # size.
         checksum = member.CRC
+        with archive.open(member) as file:
+            tensors.add_sample(name, kind.__name__, file.read(SAMPLE_BYTES))
     else:
         import torch
 
@@ -158,5 +192,8 @@ def _tensor_checksum(archive: zipfile.ZipFile, root: str, tensor: _Inert) -> int
             file.seek(offset * width)
             content = torch.frombuffer(bytearray(file.read(span * width)), dtype=torch.uint8)
         view = content.as_strided((*shape, width), (*(stride * width for stride in strides), 1))
-        checksum = zlib.crc32(view.contiguous().numpy().data)
-    return zlib.crc32(f"{kind.__name__} {shape}".encode(), checksum)
+        dense = view.contiguous().view(-1).numpy().data
+        checksum = zlib.crc32(dense)
+        tensors.add_sample(name, kind.__name__, bytes(dense[:SAMPLE_BYTES]))
+    layout = f"{kind.__name__} {shape}".encode()
+    tensors.values[name] = f"{CHECKSUM}{zlib.crc32(layout, checksum)}"

@@ -21,6 +21,7 @@ from statistics import median
 from procguard.rehearsal import comparison
 from procguard.rehearsal.comparison import BATCHES, INITIAL_WEIGHTS, LENGTH, RATES, WEIGHTS, Difference
 from procguard.rehearsal.file_comparison import FileComparison, compare_files
+from procguard.rehearsal.noise import Distances
 from procguard.rehearsal.numbering import first_resumed
 from procguard.rehearsal.records import Fault, FaultKind, Kind, Run
 from procguard.rehearsal.suspects import Suspect, compare_state, ranked
@@ -32,6 +33,7 @@ KERNELS = (
     "Deterministic kernels settle this: seed every generator, call torch.use_deterministic_algorithms(True), "
     "turn off cudnn.benchmark, and set CUBLAS_WORKSPACE_CONFIG=:4096:8. The real job needs none of these."
 )
+HARM = "Saving changes this script's training, or the script reads an earlier run's files."
 OTHER_BATCH = (
     "If no variable explains the batch, look for state in the loader, its dataset or its workers, and for "
     "warnings about the data in with-faults/console.log."
@@ -107,10 +109,12 @@ class Verdict:
     def _compare_updates(self) -> bool:
         reference = self._references[0]
         if difference := comparison.first_difference(reference, self._run, 0, self._aspects):
-            self._report("No fault", f"{self._describe(difference)}, before any fault.", 0)
-            self._add(
-                "", "Saving changes this script's training, or the script reads an earlier run's files."
-            )
+            text = f"{self._describe(difference)}, before any fault."
+            if difference.aspects == [RATES]:
+                self._report_decision("No fault", text, 0)
+            else:
+                self._report("No fault", text, 0)
+                self._add("", HARM)
             return False
         for count, fault in enumerate(self._faults, 1):
             if not self._compare_resume(fault, count):
@@ -129,7 +133,8 @@ class Verdict:
             self._report_lost_weights(heading, rank, faults)
             return False
         if difference := comparison.first_difference(self._references[0], self._run, faults, self._aspects):
-            self._report(heading, f"{self._describe(difference)}, after {origin}.", faults)
+            report = self._report_decision if difference.aspects == [RATES] else self._report
+            report(heading, f"{self._describe(difference)}, after {origin}.", faults)
             if BATCHES in difference.aspects:
                 self._add("", OTHER_BATCH)
             return False
@@ -153,7 +158,7 @@ class Verdict:
 
     def _is_training_state(self, suspect: Suspect) -> bool:
         if suspect.kind is Kind.GLOBAL_RNG:  # without noise, the weights show whether it matters
-            return self._is_noisy and not suspect.is_bookkeeping
+            return self._is_noisy and suspect.changes_each_step
         return suspect.kind.is_model_state
 
     def _repeats_other_batches(self, faults: int) -> bool:
@@ -201,26 +206,24 @@ class Verdict:
 
     def _compare_ends(self) -> bool:
         run = self._run
-        expected = comparison.lengths_of(self._references[0])
-        actual = comparison.lengths_of(run)
-        problem = run.stopped_for
-        if not problem and run.exit_code:
-            problem = f"the job exited with {run.exit_code} instead of 0."
-        for rank, length in expected.items():
-            if not problem and LENGTH in self._aspects and actual.get(rank) != length:
-                problem = f"{actual.get(rank, 0)} updates instead of {length}."
-        if problem:
+        if run.stopped_for or run.exit_code:
+            problem = run.stopped_for or f"the job exited with {run.exit_code} instead of 0."
             self._report("End", problem, run.faults)
-        return not problem
+            return False
+        actual = comparison.lengths_of(run)
+        for rank, length in comparison.lengths_of(self._references[0]).items():
+            if LENGTH in self._aspects and actual.get(rank) != length:
+                self._report_decision(
+                    "End", f"{actual.get(rank, 0)} updates instead of {length}.", run.faults
+                )
+                return False
+        return True
 
     def _compare_outputs(self) -> bool:
         models, others = compare_files(self._references, self._run, is_noisy=self._is_noisy)
-        problems = join_names(models.problems, NAMES_MAX)
-        # Two noisy references may agree by chance, as in their best epoch, so a difference needs a cause.
-        if models.problems and self._is_noisy and not self._unexplained():
-            self._doubt("Model files", f"{problems}. Noise may be the cause. {KERNELS}")
-        elif models.problems:
-            self._report("Model files", f"{problems}.", self._run.faults)
+        if models.problems:
+            problems = join_names(models.problems, NAMES_MAX)
+            self._report_decision("Model files", f"{problems}.", self._run.faults)
         elif models.skipped:
             self._doubt("Model files", "some are not written in each run. Give them fixed names in {out}.")
         elif models.noisy:
@@ -233,7 +236,7 @@ class Verdict:
         if others != FileComparison():
             self._add("Other files", "these do not decide the result.")
             self._list_files(others)
-        return self.outcome is not Outcome.DIFFERS
+        return not models.problems
 
     def _list_files(self, files: FileComparison) -> None:
         if files.remarks:
@@ -242,7 +245,7 @@ class Verdict:
             ("Remarks, which may be noise" if self._is_noisy else "Remarks", files.remarks),
             ("Equal", files.equal),
             ("Equal except for times, added lines, or what varies in each run", files.similar),
-            ("Values not compared, because they vary in each run", files.noisy),
+            ("Not compared exactly, because they vary in each run", files.noisy),
             ("Not compared", files.skipped),
             ("Written only in the run with faults", files.extra),
         ):
@@ -257,41 +260,39 @@ class Verdict:
         # Weights that reproduce cannot depend on a variable that does not, such as a sum of times.
         return [suspect for suspect in found if suspect.kind.is_model_state or not suspect.is_noisy]
 
-    def _lost(self) -> list[Suspect]:
-        return ranked(suspect for suspect in self._suspects(self._run.faults) if not suspect.is_setting)
+    def _lost(self, faults: int) -> list[Suspect]:
+        return ranked(suspect for suspect in self._suspects(faults) if not suspect.is_setting)
 
-    def _unexplained(self) -> list[Suspect]:
+    def _unexplained(self, faults: int) -> list[Suspect]:
         """Return the lost variables that are not bookkeeping. One resume is enough to show that they are."""
-        bookkeeping = {
-            suspect.label for suspect in self._suspects(self._run.faults) if suspect.is_bookkeeping
-        }
-        return [suspect for suspect in self._lost() if suspect.label not in bookkeeping]
+        bookkeeping = {suspect.label for suspect in self._suspects(faults) if suspect.is_bookkeeping}
+        return [suspect for suspect in self._lost(faults) if suspect.label not in bookkeeping]
 
     def _judge_despite_noise(self) -> None:
         """Judge the lost variables of a job whose weights cannot show their effect."""
-        repeated = [
-            deviation
-            for count in range(1, self._run.faults + 1)
-            for deviation in comparison.repeated_gradients(self._references, self._run, count)
-        ]
-        deviations = [*repeated, *comparison.gradients_against_reference(self._references, self._run)]
-        jump = min((found for found in deviations if found.distance > found.tolerance), default=None)
-        lost = self._lost()
-        # Bookkeeping is excused only if the gradients and the learning rates could have shown an effect.
-        unexplained = self._unexplained() if repeated and RATES in self._aspects else lost
-        if jump is not None:
-            text = f"update {jump.update} differs by {jump.distance:.0%}, which is far more than the noise."
+        distances = Distances(self._references, self._run)
+        lost = self._lost(self._run.faults)
+        # A variable is excused only if the gradients and the learning rates could have shown an effect.
+        can_excuse = distances.repeated and RATES in self._aspects
+        unexplained = self._unexplained(self._run.faults) if can_excuse else lost
+        if effect := distances.effect():
+            text = (
+                f"{effect.subject} differs by {_percent(effect.distance)}, which is far more than the noise."
+            )
             if unexplained:
-                self._report("Gradients", text, self._run.faults)
+                self._report("Samples", text, self._run.faults)
             else:
-                self._doubt("Gradients", f"{text} {KERNELS}")
+                self._doubt("Samples", f"{text} {KERNELS}")
                 self._name(lost)
             return
-        if repeated:
-            distance = max(deviation.distance for deviation in repeated)
+        if distances.repeated:
+            distance = max(deviation.distance for deviation in distances.repeated)
+            self._add("Samples", f"a repeated update's gradients differ by at most {_percent(distance)}.")
+        if can_excuse and distances.is_close():
             self._add(
-                "Gradients", f"a repeated update differs by at most {100 * distance:.2g}%, in a sample."
+                "", f"All updates, and {len(distances.tensors)} tensors in files, are within the noise."
             )
+            unexplained = [suspect for suspect in unexplained if not suspect.is_count]
         if unexplained:
             self._doubt("Unsaved", "a resume loses these, and the noise hides whether that matters:")
             self._name(unexplained)
@@ -307,6 +308,18 @@ class Verdict:
         self.has_differences = True
         self._add(heading, text)
         self._name(ranked(self._suspects(faults)))
+
+    def _report_decision(self, heading: str, text: str, faults: int) -> None:
+        """Report a difference in something that a noisy score can tip, such as an early stop or a best epoch.
+
+        Two noisy references may agree in that by chance, so a difference needs a cause.
+        """
+        is_state_intact = self.outcome is Outcome.MATCHES and not self._unexplained(faults)
+        if self._is_noisy and is_state_intact:
+            self._doubt(heading, f"{text} Noise may be the cause. {KERNELS}")
+            self._name(self._lost(faults))
+        else:
+            self._report(heading, text, faults)
 
     def _name(self, suspects: Sequence[Suspect]) -> None:
         for suspect in suspects[:NAMES_MAX]:
@@ -327,7 +340,7 @@ class Verdict:
         )
 
     def _name_harmless_variables(self) -> None:
-        suspects = self._lost()
+        suspects = self._lost(self._run.faults)
         # A *periodic* variable, such as a batch index, also starts over in the reference.
         restarted = [suspect for suspect in suspects if suspect.has_started_over and not suspect.is_periodic]
         if restarted:
@@ -363,7 +376,7 @@ class Verdict:
         self._add("", f"Compared across the faults: {', '.join([WEIGHTS, *kinds])}.")
         self._add("", f"Compared with the reference: {', '.join([*self._aspects, 'exit code'])}.")
         varying = {label for state in self._states for label in state.varying}
-        varying -= {suspect.label for suspect in self._lost()}
+        varying -= {suspect.label for suspect in self._lost(self._run.faults)}
         if varying:
             self._add(
                 "",
@@ -390,3 +403,7 @@ class Verdict:
             by_rank[attempt.rank] = max(by_rank.get(attempt.rank, 0), *sizes)
         pause = format_duration(median(update.pause_s for update in self._snapshots))
         self._add("Snapshot", f"{format_bytes(sum(by_rank.values()))}, with a median pause of {pause}.")
+
+
+def _percent(distance: float) -> str:
+    return f"{100 * distance:.3g}%"

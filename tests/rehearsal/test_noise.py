@@ -8,7 +8,8 @@ from copy import copy
 import pytest
 
 from procguard.rehearsal.records import Attempt, Fault, FaultKind, Kind, Output, Reading, Run, Update
-from procguard.rehearsal.verdict import Outcome, Verdict
+from procguard.rehearsal.verdict import NAMES_MAX, SEEDS, Outcome, Verdict
+from tests.rehearsal.test_verdict import output_of
 
 FAULTS = [Fault(FaultKind.KILL, update=9, snapshot=7), Fault(FaultKind.PREEMPTION, update=23, snapshot=23)]
 KINDS = {
@@ -71,9 +72,21 @@ class Simulation:
         ]
         return Run(attempts, faults=2)
 
-    def judge(self, run):
-        verdict = Verdict(self.references, run, FAULTS, auto_prepare=False)
-        return verdict.outcome, "\n".join(f"{heading}: {text}" for heading, text in verdict.lines)
+    def judge(self, run, *, auto_prepare=False):
+        references = self.references if self.is_noisy else self.references[:1]
+        verdict = Verdict(references, run, FAULTS, auto_prepare=auto_prepare)
+        return verdict.outcome, output_of(verdict)
+
+    def save_models(self, run, *, weight=1.0, noise=1e-5):
+        for finished, value in zip([*self.references, run], [1 - noise, 1 + noise, weight], strict=True):
+            finished.outputs["last.pt"] = Output({"w": f"#{value}"}, has_tensors=True, samples={"w": [value]})
+
+    def add_variable(self, run, label, value_after):
+        """Add an unsaved variable, whose value depends on the number of updates that its process has made."""
+        for finished in [*self.references, run]:
+            for attempt in finished.attempts:
+                for count, update in enumerate(attempt.updates):
+                    update.variables[label] = value_after(count)
 
 
 def test_a_correct_noisy_job_matches_and_claims_only_what_was_compared():
@@ -82,7 +95,7 @@ def test_a_correct_noisy_job_matches_and_claims_only_what_was_compared():
     assert outcome is Outcome.MATCHES, output
     assert "across the faults: weights, buffers, optimizer state, RNG state, variables" in output
     assert "vary in each process: `clock`" in output
-    assert "no update" not in output and "deterministic" not in output
+    assert "no update" not in output and "deterministic" not in output and SEEDS not in output
 
 
 @at_each_fault
@@ -93,6 +106,7 @@ def test_lost_training_state_is_a_difference_at_its_fault(name, value, fault):
     outcome, output = job.judge(job.run(fault, **{name: value}))
     assert outcome is Outcome.DIFFERS and output.split("`")[1] == name, output
     assert f"{FAULTS[fault - 1].kind.value}: the training state differs" in output
+    assert "files:" not in output and "across the faults" not in output
 
 
 @at_each_fault
@@ -101,7 +115,7 @@ def test_only_lost_bookkeeping_is_excused_despite_noise(name, fault):
     job = Simulation()
     outcome, output = job.judge(job.run(fault, **{name: 0}))
     assert outcome is (Outcome.MATCHES if name in ("running", "index") else Outcome.INCONCLUSIVE), output
-    assert output.split("`")[1] == name
+    assert output.split("`")[1] == name and output.count(f"`{name}`") == 1
 
 
 @at_each_fault
@@ -166,3 +180,161 @@ def test_only_the_tensors_in_files_decide_the_outcome(first, second, expected, t
         finished.outputs["file"] = Output(second if finished is run else first, has_tensors="weight" in first)
     outcome, output = job.judge(run)
     assert outcome is expected and text in output, output
+
+
+@pytest.mark.parametrize(
+    ("lost", "model", "expected"),
+    [
+        ("seen", {}, Outcome.MATCHES),
+        ("best", {}, Outcome.INCONCLUSIVE),
+        ("center", {}, Outcome.INCONCLUSIVE),
+        ("seen", {"weight": 1.005}, Outcome.INCONCLUSIVE),
+        ("seen", {"weight": 1.25}, Outcome.DIFFERS),
+        ("running", {"weight": 1.25}, Outcome.INCONCLUSIVE),
+        ("running", {"weight": 1.25, "noise": 0.1}, Outcome.MATCHES),
+    ],
+)
+def test_the_values_in_a_noisy_model_file_show_whether_a_lost_variable_matters(lost, model, expected):
+    job = Simulation()
+    run = job.run(**{lost: 0})
+    job.save_models(run, **model)
+    outcome, output = job.judge(run)
+    assert outcome is expected and output.split("`")[1] == lost, output
+    assert ("w in last.pt differs by 20%" in output) == (model == {"weight": 1.25})
+
+
+@pytest.mark.parametrize(("steps", "expected"), [([7], Outcome.MATCHES), ([7, 8], Outcome.INCONCLUSIVE)])
+def test_a_small_change_of_the_gradients_counts_only_if_it_recurs(steps, expected):
+    job = Simulation()
+    run = job.run(running=0)
+    for step in steps:
+        repeated = run.attempts[1].updates[step - 7]
+        repeated.before = run.attempts[0].updates[step].before
+        repeated.gradients = [1.02]
+    job.save_models(run, weight=1.05)  # a flipped activation reaches the file too
+    outcome, output = job.judge(run)
+    assert outcome is expected and "1.96%" in output, output
+
+
+@pytest.mark.parametrize("field", ["rates", "gradients"])
+def test_bookkeeping_is_not_excused_if_its_effect_could_not_have_been_seen(field):
+    job = Simulation()
+    run = job.run(running=0)
+    if field == "rates":
+        job.references[1].attempts[0].updates[30].rates = 2
+    else:
+        run.attempts[1].updates[0].gradients = []
+    assert job.judge(run)[0] is Outcome.INCONCLUSIVE
+
+
+@pytest.mark.parametrize("is_cache", [False, True])
+def test_a_tensor_that_is_created_again_is_excused_only_if_it_gets_the_same_values(is_cache):
+    job = Simulation()
+    run = job.run()
+    job.save_models(run)
+    if is_cache:
+        job.add_variable(run, "`lazy` (train.py)", lambda count: f"{Kind.TENSOR.value}{count > 0}")
+    else:
+        job.add_variable(run, "`lazy` (train.py)", lambda count: f"length {min(count, 1)}")
+        job.add_variable(
+            run, "`lazy[0]` (train.py)", lambda count: f"{Kind.TENSOR.value}{count}" if count else ""
+        )
+    outcome, output = job.judge(run)
+    assert outcome is (Outcome.MATCHES if is_cache else Outcome.INCONCLUSIVE) and "`lazy`" in output
+
+
+@pytest.mark.parametrize("lost", ["best", "running"])
+@pytest.mark.parametrize("decision", ["first rate", "later rate", "early stop"])
+def test_a_decision_that_noise_can_tip_differs_only_if_lost_state_explains_it(decision, lost):
+    job = Simulation()
+    run = job.run(**{lost: 0})
+    is_after_loss = decision != "first rate"
+    if decision == "early stop":
+        run.attempts[2].updates.pop()
+    else:
+        run.attempts[2 if is_after_loss else 0].updates[-1].rates = 2
+    outcome, output = job.judge(run)
+    assert outcome is (Outcome.DIFFERS if lost == "best" and is_after_loss else Outcome.INCONCLUSIVE)
+    assert (f"`{lost}`" in output) == is_after_loss
+
+
+@pytest.mark.parametrize(
+    ("is_seeded", "attempt", "update", "expected"),
+    [
+        (True, 0, 1, Outcome.DIFFERS),
+        (True, 1, 1, Outcome.DIFFERS),
+        (False, 1, 1, Outcome.INCONCLUSIVE),
+        (False, 1, 0, Outcome.MATCHES),  # a prefetcher may have loaded another batch last
+    ],
+)
+def test_another_batch_is_found_despite_noise(is_seeded, attempt, update, expected):
+    job = Simulation()
+    run = job.run(running=0)
+    run.attempts[attempt].updates[update].batch = -1
+    if not is_seeded:
+        job.references[1].attempts[0].updates[0].batch = -2
+    outcome, output = job.judge(run)
+    assert outcome is expected and ("`running`" in output) == bool(attempt), output
+
+
+@pytest.mark.parametrize(
+    ("fault", "changes", "job_kind", "expected"),
+    [
+        (1, {"model": -1}, "exact", Outcome.DIFFERS),
+        (1, {}, "noisy", Outcome.DIFFERS),
+        (1, {}, "unseeded", Outcome.INCONCLUSIVE),
+        (1, {}, "clips its weights", Outcome.INCONCLUSIVE),
+        (2, {}, "exact", Outcome.DIFFERS),
+        (2, {}, "noisy", Outcome.MATCHES),
+        (2, {"model": -1}, "unseeded", Outcome.INCONCLUSIVE),
+    ],
+)
+def test_a_resume_with_unknown_weights_differs_if_all_earlier_ones_are_known(
+    fault, changes, job_kind, expected
+):
+    job = Simulation(is_noisy=job_kind != "exact")
+    run = job.run(fault, **changes)
+    run.attempts[fault].updates[0].is_lost = True
+    if job_kind == "unseeded":
+        job.references[1].attempts[0].updates[0].before = -1
+    if job_kind == "clips its weights":
+        for update in job.references[0].attempts[0].updates:
+            update.after = -1
+    outcome, output = job.judge(run)
+    assert outcome is expected and ("files:" in output) == (expected is Outcome.MATCHES), output
+    assert (SEEDS in output) == (job_kind == "unseeded")
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_named"),
+    [({"seen": 0}, True), ({"seen": 2}, False), ({"index": 0}, False), ({"rng": 0}, True)],
+)
+def test_an_exact_match_names_what_has_started_over_unlike_in_the_reference(changes, is_named):
+    job = Simulation(is_noisy=False)
+    outcome, output = job.judge(job.run(**changes))
+    assert outcome is Outcome.MATCHES and ("`" in output) == is_named, output
+
+
+@pytest.mark.parametrize(
+    ("auto_prepare", "snapshot_bytes", "place"),
+    [(True, 1, "callback"), (False, 1, "Checkpointer"), (False, 0, "script's checkpoints")],
+)
+def test_many_lost_variables_are_abridged_and_the_advice_fits_the_job(auto_prepare, snapshot_bytes, place):
+    job = Simulation()
+    run = job.run()
+    run.attempts[0].updates[0].snapshot_bytes = snapshot_bytes
+    for number in range(3 * NAMES_MAX):
+        job.add_variable(run, f"`count{number}` (train.py)", str)
+    _, output = job.judge(run, auto_prepare=auto_prepare)
+    assert output.count("`count") == 2 * NAMES_MAX and place in output, output
+
+
+@pytest.mark.parametrize(
+    ("library", "expected"), [("PyTorch", Outcome.MATCHES), ("NumPy", Outcome.INCONCLUSIVE)]
+)
+def test_a_rarely_used_generator_is_excused_only_if_a_loader_may_be_its_only_user(library, expected):
+    job = Simulation()
+    run = job.run()
+    job.add_variable(run, f"{library}'s RNG state", lambda count: f"{Kind.GLOBAL_RNG.value}{count // 10}")
+    outcome, output = job.judge(run)
+    assert outcome is expected and library in output, output

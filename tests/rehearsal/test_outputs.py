@@ -13,6 +13,7 @@ from procguard.rehearsal.directory import RunDirectory
 from procguard.rehearsal.file_comparison import compare_files
 from procguard.rehearsal.outputs import last_writes, read_models_elsewhere, read_outputs
 from procguard.rehearsal.records import Attempt, Run, Update, Write
+from procguard.rehearsal.tensor_files import SAMPLE_BYTES
 
 
 @pytest.mark.parametrize(
@@ -57,6 +58,17 @@ def test_tensors_are_compared_by_value_without_running_the_pickle(tmp_path):
     assert list(outputs["plain"].parts) == ["weight"]
     assert sum(name.startswith("_parameters") for name in outputs["module"].parts) == 2
     assert not (tmp_path / "made").exists()
+
+
+@pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64"])
+def test_finite_floating_point_tensors_are_sampled(tmp_path, dtype):
+    torch = pytest.importorskip("torch")
+    weight = torch.linspace(-1, 1, 999, dtype=getattr(torch, dtype))
+    tensors = {"weight": weight, "scale": weight[3].clone(), "mask": weight / 0, "steps": torch.tensor(7)}
+    torch.save(tensors, tmp_path / "model.pt")
+    pytest.importorskip("safetensors.torch").save_file(tensors, tmp_path / "model.safetensors")
+    expected = {"weight": weight[: SAMPLE_BYTES // weight.itemsize].tolist(), "scale": [weight[3].item()]}
+    assert [output.samples for output in read_outputs(tmp_path).values()] == [expected] * 2
 
 
 def test_arrays_and_scores_beside_the_tensors_count_and_need_a_fixed_name(tmp_path):

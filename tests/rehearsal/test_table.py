@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 
 import pytest
 
@@ -87,12 +88,22 @@ OMISSIONS = {
         setup=SAVER.replace("out / ", "").replace("saver =", "elsewhere ="),
         after_epoch=SCORE + "elsewhere.offer(score + loss.item() / 100)",
     ),
+    "shadow": epoch_loop(
+        setup="shadow = {}",
+        after_update="shadow.setdefault(0, model[0].bias.data.clone()).lerp_(model[0].bias.data, 0.02)",
+        end="model[0].bias.data = shadow[0]\ntorch.jit.script(model).save('averaged.pt')\nsys.exit()",
+    ),
+    "penalty": epoch_loop(
+        setup="penalty = 0.0",
+        after_loss="loss = loss + penalty * model[0].weight.abs().sum()",
+        after_update="penalty += 1e-4 + loss.item() / 1e4",
+    ),
     "model.buffers()": BATCH_NORM
     + scripts.OWN_CHECKPOINTS.format(more="scheduler=scheduler").replace(
         "for epoch", "model[1].reset_running_stats()\nfor epoch"
     ),
 }
-HIDDEN_BY_NOISE = ("total", "baseline")
+HIDDEN_BY_NOISE = ("total", "baseline", "penalty")
 """These are noisy sums like a running loss, so a rehearsal with noise is inconclusive."""
 GLOO = "dist.init_process_group('gloo')\n"
 CORRECT = {
@@ -123,6 +134,11 @@ CORRECT = {
         after_epoch="print(running / count, smooth, file=open(out / 'means.txt', 'a'))\n"
         "running, count = 0.0, 0",
     ),
+    "logged history": epoch_loop(
+        setup="tokens, history, grid = 0, [], torch.arange(9)",
+        after_update="tokens += batch.numel()",
+        after_epoch="grid = torch.arange(2)\nhistory.append(loss.item())\nprint(tokens, history, grid)",
+    ),
     "own handler": BATCH_NORM + scripts.OWN_HANDLER.format(at_stop="parts"),
     "iterator": scripts.ITERATOR,
     "steps": scripts.STEPS,
@@ -135,6 +151,7 @@ CORRECT = {
     "lightning": scripts.LIGHTNING.format(counter="self.calls"),
     "transformers": scripts.TRANSFORMERS,
 }
+LOSES_BOOKKEEPING = ("running loss", "logged history")
 
 
 def options_for(script):
@@ -167,12 +184,12 @@ def test_a_correct_script_matches(job, name, noise):
     if noise and name == "own checkpoints":
         resumes = 3  # the first kill precedes the first checkpoint
     assert code == 0 and output.count("are intact" if noise else "no update differs") == resumes, output
-    assert ("Unsaved" in output) == (name == "running loss"), output
+    assert ("Unsaved" in output) == (name in LOSES_BOOKKEEPING), output
     assert not (job.directory / "run").exists()
     (log,) = job.directory.glob("rehearsal-*/with-faults/console.log")
     console = log.read_text()
     assert not re.search("cannot see|differs from", console)
-    assert ("set back" in console) == (name == "running loss")
+    assert ("set back" in console) == (name in LOSES_BOOKKEEPING)
 
 
 def test_the_real_jobs_directories_stay_as_they_are(job):
@@ -211,3 +228,13 @@ def test_a_script_with_strong_noise_needs_no_deterministic_settings(job, counter
     code, output = rehearse(job, script)
     assert code == expected and "compared with itself" in output, output
     assert "use_deterministic_algorithms" not in output
+
+
+@pytest.mark.release
+def test_a_script_that_hangs_without_a_fault_is_ended_and_inconclusive(job):
+    program = (
+        "import sys; from procguard.rehearsal import command, runner; runner.SILENCE_ALLOWANCE_S = 1\n"
+        "sys.exit(command.main(sys.argv[1:]))"
+    )
+    code, output = rehearse(job, epoch_loop(end="time.sleep(9999)"), launcher=[sys.executable, "-c", program])
+    assert code == 3 and "after update 40" in output, output

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -33,8 +34,10 @@ class Fence:
 
     def install(self) -> None:
         sys.addaudithook(self._audit)
-        # These two write their files without Python's help.
+        # These write their files without Python's help.
         after_import("torch.serialization", self._guard_torch_save)
+        after_import("torch.jit._script", self._guard_torchscript)
+        after_import("torch.export", self._guard_export)
         after_import("safetensors", self._guard_safetensors)
 
     def protect(self, directory: str | os.PathLike[str]) -> None:
@@ -53,23 +56,28 @@ class Fence:
             self._check(arguments[0])
 
     def _guard_torch_save(self, module: Any) -> None:
-        writer = module._open_zipfile_writer_file
-        original = writer.__init__
+        self._guard(module._open_zipfile_writer_file, "__init__", "name")
 
-        def initialize(instance: Any, name: str, *args: Any, **kwargs: Any) -> None:
-            self._begin_write(name)
-            original(instance, name, *args, **kwargs)
+    def _guard_torchscript(self, module: Any) -> None:
+        self._guard(getattr(module, "RecursiveScriptModule", None), "save", "f")
 
-        writer.__init__ = initialize
+    def _guard_export(self, module: Any) -> None:
+        self._guard(module, "save", "f")
 
     def _guard_safetensors(self, module: Any) -> None:
-        original = module.serialize_file
+        self._guard(module, "serialize_file", "filename")
 
-        def serialize_file(tensors: Any, filename: Any, *args: Any, **kwargs: Any) -> Any:
-            self._begin_write(filename)
-            return original(tensors, filename, *args, **kwargs)
+    def _guard(self, owner: Any, name: str, parameter: str) -> None:
+        """Watch a function whose second argument, ``parameter``, is the file that it writes."""
+        if (original := getattr(owner, name, None)) is None:  # as with PYTORCH_JIT=0
+            return
 
-        module.serialize_file = serialize_file
+        @wraps(original)
+        def write(*args: Any, **kwargs: Any) -> Any:
+            self._begin_write(args[1] if len(args) > 1 else kwargs.get(parameter))
+            return original(*args, **kwargs)
+
+        setattr(owner, name, write)
 
     def _begin_write(self, target: Any) -> None:
         self._check(target)

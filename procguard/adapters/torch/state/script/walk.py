@@ -1,8 +1,7 @@
 """Lists the values that the running script holds, for diagnostics. Runs none of the script's code.
 
 ``numbers`` and the rehearsal's ``probe.variables`` compare these values across a restart, to name state that
-was not saved. The *script* is all code outside of installed libraries, for which ``library_of_module``
-returns None.
+was not saved. The *script* is all code outside of installed libraries.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ import sys
 from collections import deque
 from collections.abc import Container, Iterator
 from contextlib import suppress
+from functools import cache
 from itertools import islice
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from procguard.adapters.torch.internals.frames import running_frames, variables_of
 from procguard.adapters.torch.state import objects
 from procguard.adapters.torch.state.values import SCALARS
+from procguard.hook.import_log import file_of, is_installed_module
 
 ITEMS_MAX = 16
 _NOT_SEARCHED = frozenset({"procguard", "tqdm", "rich", "numpy", *sys.stdlib_module_names})
@@ -110,9 +111,9 @@ def _library_of(value: Any) -> str | None:
     if kind in objects.NAMESPACES:
         return None
     if kind is ModuleType:
-        return objects.library_of_module(str(vars(value).get("__name__")))
+        return _library_of_module(str(vars(value).get("__name__")))
     is_code = kind is FunctionType or issubclass(kind, type)
-    return objects.library_of_module(str(value.__module__ if is_code else kind.__module__))
+    return _library_of_module(str(value.__module__ if is_code else kind.__module__))
 
 
 def _attributes(value: Any, library: str | None) -> dict[str, Any]:
@@ -137,4 +138,12 @@ def _attributes(value: Any, library: str | None) -> dict[str, Any]:
 
 
 def _is_of_script(module: object) -> bool:
-    return objects.library_of_module(str(module)) is None
+    return _library_of_module(str(module)) is None
+
+
+@cache
+def _library_of_module(module: str) -> str | None:
+    """Return the installed package of a module, also outside ``site-packages``. None means the script."""
+    if module != "__main__" and is_installed_module(module, file_of(module)):
+        return module.partition(".")[0]
+    return objects.library_of_module(module)
