@@ -30,7 +30,7 @@ class FileComparison:
     similar: list[str] = field(default_factory=list)
     """These differ only in times, in added lines, or where the references differ too."""
     noisy: list[str] = field(default_factory=list)
-    """Models whose values vary in each run."""
+    """Files whose values vary in each run."""
     skipped: list[str] = field(default_factory=list)
     """Logs, and files whose names change in each run."""
     extra: list[str] = field(default_factory=list)
@@ -66,6 +66,7 @@ def _compare_contents(
     name: str, first: Output, second: Output, actual: Output, result: FileComparison
 ) -> None:
     tensors = [*_tensor_names(first), *_tensor_names(actual)]
+    decisive = tensors or first.parts
     if problem := _other_part(tensors, first, second, actual):
         result.problems.append(f"{name} {problem}")
     elif remark := _other_part(first.parts | actual.parts, first, second, actual):
@@ -74,7 +75,7 @@ def _compare_contents(
         result.remarks.append(f"{name} {remark}")
     elif remark := _lost_line(first, second, actual):
         result.remarks.append(f"{name} {remark}")
-    elif tensors and all(first.parts.get(tensor) != second.parts.get(tensor) for tensor in tensors):
+    elif decisive and all(first.parts.get(part) != second.parts.get(part) for part in decisive):
         result.noisy.append(name)
     else:
         result.similar.append(name)

@@ -226,6 +226,8 @@ class Verdict:
             self._report_decision("Model files", f"{problems}.", self._run.faults)
         elif models.skipped:
             self._doubt("Model files", "some are not written in each run. Give them fixed names in {out}.")
+        elif models.noisy and not self._is_noisy and self._unexplained(self._run.faults):
+            self._doubt("Model files", "some vary in each run, which hides whether unsaved state matters.")
         elif models.noisy:
             self._add("Model files", "none is missing.")
         elif models.equal or models.similar or models.remarks:

@@ -6,6 +6,7 @@ import random
 from copy import copy
 
 import pytest
+from msgspec.structs import replace
 
 from procguard.rehearsal.records import Attempt, Fault, FaultKind, Kind, Output, Reading, Run, Update
 from procguard.rehearsal.verdict import NAMES_MAX, SEEDS, Outcome, Verdict
@@ -338,3 +339,25 @@ def test_a_rarely_used_generator_is_excused_only_if_a_loader_may_be_its_only_use
     job.add_variable(run, f"{library}'s RNG state", lambda count: f"{Kind.GLOBAL_RNG.value}{count // 10}")
     outcome, output = job.judge(run)
     assert outcome is expected and library in output, output
+
+
+@pytest.mark.parametrize("is_model", [False, True])
+def test_a_file_with_other_bytes_in_each_run_is_not_called_equal_and_excuses_no_lost_state(is_model):
+    job = Simulation(is_noisy=False)
+    run = job.run(center=0)
+    for index, finished in enumerate([*job.references, run]):
+        finished.outputs["stamped"] = Output({"its bytes": f"#{index}"}, has_tensors=is_model)
+    verdict = Verdict(job.references, run, FAULTS, auto_prepare=False)
+    assert verdict.outcome is (Outcome.INCONCLUSIVE if is_model else Outcome.MATCHES)
+    assert "`center`" in output_of(verdict) and "Equal" not in output_of(verdict)
+
+
+@pytest.mark.parametrize("first", [{"optimizer": 0}, {"after": 0}, {"is_lost": True}, {"rates": 2}])
+def test_a_difference_is_not_blamed_on_what_only_a_later_resume_loses(first):
+    job = Simulation(is_noisy="rates" in first)
+    run = job.run(best=0, **first)
+    if "optimizer" not in first:
+        run.attempts[1].updates[0] = replace(run.attempts[1].updates[0], **first)
+    run.attempts[2] = job.attempt(2, first=23, last=40, changes={"seen": 0})
+    outcome, output = job.judge(run)
+    assert outcome is Outcome.DIFFERS and "`best`" in output and "`seen`" not in output, output
