@@ -29,7 +29,8 @@ register_optimizer_step_pre_hook(kill_once)
 
 @pytest.fixture
 def job(tmp_path):
-    with Job(tmp_path, PYTHONPATH=REPOSITORY) as job:
+    # The quick start skips the garbage collection at exit, after which Triton reports leaks.
+    with Job(tmp_path, PYTHONPATH=REPOSITORY, TEST_QUICK_START="") as job:
         yield job
 
 
