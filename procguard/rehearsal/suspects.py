@@ -237,11 +237,14 @@ class _Resume:
 
     def _suspect(self, label: str, expected: str, actual: str) -> Suspect:
         initial, *later = self._history[label]
+        # By the update, the repeated step may have added to a sum that had started over.
+        first_values = _values_in(self._start.at_forwards[:1], label) - self._before.values(label)
+        restarted_at = first_values & _values_in(self._after.at_forwards[:1], label)
         return Suspect(
             label,
             expected,
-            actual,
-            has_started_over=self._has_started_over(label),
+            actual if actual == initial else min(restarted_at, default=actual),
+            has_started_over=bool(restarted_at) or self._has_started_over(label),
             is_periodic=initial in later,
             is_constant=not later,
             is_lasting=label in self._lasting,

@@ -15,9 +15,11 @@ inconclusive if the job never resumed, if its length varies, or if its models ha
 from __future__ import annotations
 
 import enum
+import signal
 from collections.abc import Sequence
 from statistics import median
 
+from procguard.exit_codes import SIGNAL_BASE
 from procguard.rehearsal import comparison
 from procguard.rehearsal.comparison import BATCHES, INITIAL_WEIGHTS, LENGTH, RATES, WEIGHTS, Difference
 from procguard.rehearsal.file_comparison import FileComparison, compare_files
@@ -206,6 +208,9 @@ class Verdict:
 
     def _compare_ends(self) -> bool:
         run = self._run
+        if run.exit_code == SIGNAL_BASE + signal.SIGKILL:  # each injected kill has a restart
+            self._doubt("End", "something else has killed workers too. Check dmesg for the OOM killer.")
+            return False
         if run.stopped_for or run.exit_code:
             problem = run.stopped_for or f"the job exited with {run.exit_code} instead of 0."
             self._report("End", problem, run.faults)

@@ -361,3 +361,9 @@ def test_a_difference_is_not_blamed_on_what_only_a_later_resume_loses(first):
     run.attempts[2] = job.attempt(2, first=23, last=40, changes={"seen": 0})
     outcome, output = job.judge(run)
     assert outcome is Outcome.DIFFERS and "`best`" in output and "`seen`" not in output, output
+
+
+@pytest.mark.parametrize("is_noisy", [False, True])
+def test_a_sum_is_shown_with_the_value_that_it_had_before_the_repeated_step(is_noisy):
+    job = Simulation(is_noisy=is_noisy, gradient=lambda state: 1 + state["seen"])
+    assert "restarted at 0." in job.judge(job.run(running=0))[1]

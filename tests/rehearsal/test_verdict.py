@@ -71,6 +71,7 @@ def test_an_update_is_numbered_by_its_weights(numbers):
         (updates(8, 20, differs_from=17), {}, Outcome.DIFFERS, "update 17 differs"),
         (updates(8, 28), {}, Outcome.DIFFERS, "28 updates instead of 20"),
         (updates(8, 20), {"exit_code": 1}, Outcome.DIFFERS, "exited with 1"),
+        (updates(8, 15), {"exit_code": 137}, Outcome.INCONCLUSIVE, "OOM"),
         (updates(8, 20), {"stopped_for": "it hung."}, Outcome.DIFFERS, "it hung."),
         (updates(1, 20), {"noise": 100}, Outcome.INCONCLUSIVE, "from the beginning, with no state"),
         (updates(1, 20), {}, Outcome.INCONCLUSIVE, "started over"),
