@@ -87,11 +87,18 @@ class Fault:
             if saved < EARLIEST_RESUME:
                 time.sleep(self._pause_s)
                 self._pause_s *= 2
-            elif status.snapshot_step < completed:  # since then, all ranks have completed their copies
+            elif status.snapshot_step < completed and not is_copying():  # so all ranks have that snapshot
                 while self._kind == "warm" and "standby ready" not in launcher_events(Path()):
                     time.sleep(0.1)
                 Path("fault.json").write_text(json.dumps([saved, status.snapshot_step]))
                 os.kill(os.getpid(), signal.SIGSTOP if self._kind == "node" else signal.SIGKILL)
+
+
+def is_copying():
+    """The status omits a snapshot whose copy overlaps with this step, although a resume may get it."""
+    from procguard.adapters.torch.checkpointing.saving.copying import Copier
+
+    return any(type(found) is Copier and found._in_flight is not None for found in gc.get_objects())
 
 
 def launcher_events(directory):
