@@ -22,7 +22,8 @@ SMALL_MAX = 0.01
 """One rounding to bfloat16 can explain this distance."""
 NOISE_MIN = 1e-6
 NOISE_FACTOR = 10
-SMALL_EFFECT_FACTOR = 100
+FILE_NOISE_FACTOR = 100
+"""Among the many tensors of a model, some agree in both references by chance."""
 NOISE_UPDATES = 5
 """The noise is measured over at least this many updates, since a single one can agree by chance."""
 
@@ -68,7 +69,7 @@ class Distances:
         """Return a deviation that noise does not explain."""
         effects = [found for found in self.repeated + self._updates if found.exceeds(NOISE_FACTOR, JUMP_MIN)]
         effects += self._recurring()
-        effects += [found for found in self.tensors if found.exceeds(SMALL_EFFECT_FACTOR, SMALL_MAX)]
+        effects += [found for found in self.tensors if found.exceeds(FILE_NOISE_FACTOR, SMALL_MAX)]
         return next(iter(effects), None)
 
     def is_close(self) -> bool:
@@ -90,7 +91,7 @@ class Distances:
         deviations = [
             _deviation(old, new, self._noise_up_to(new.number)) for old, new in self._repeated_pairs
         ]
-        found = [deviation for deviation in deviations if deviation.exceeds(SMALL_EFFECT_FACTOR)]
+        found = [deviation for deviation in deviations if deviation.exceeds(NOISE_FACTOR)]
         return found if len({deviation.subject for deviation in found}) > 1 else []
 
     def _compare_updates(self) -> Iterator[Deviation]:

@@ -90,7 +90,7 @@ OMISSIONS = {
     ),
     "shadow": epoch_loop(
         setup="shadow = {}",
-        after_update="shadow.setdefault(0, model[0].bias.data.clone()).lerp_(model[0].bias.data, 0.02)",
+        after_update="shadow.setdefault(0, torch.zeros(8)).lerp_(model[0].bias.data, 0.02)",
         end="model[0].bias.data = shadow[0]\ntorch.jit.script(model).save('averaged.pt')\nsys.exit()",
     ),
     "penalty": epoch_loop(
