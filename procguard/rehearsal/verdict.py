@@ -44,7 +44,7 @@ _KINDS = {
     Kind.BUFFERS: "buffers",
     Kind.OPTIMIZER: "optimizer state",
     Kind.GLOBAL_RNG: "RNG state",
-    Kind.PLAIN: "variables",
+    Kind.PLAIN: "variables up to four attributes deep",
 }
 _PLACES = {
     FaultKind.KILL: "a kill inside",
