@@ -57,7 +57,7 @@ class Suspect(NamedTuple):
         if self.kind is Kind.GLOBAL_RNG:
             return self.label == LOADER_RNG and not self.changes_each_step
         if self.kind is Kind.TENSOR:  # a cache that the script fills again
-            return not (self.is_noisy or self.is_lasting)
+            return not (self.is_noisy or self.is_lasting or self.changes_each_step)
         if self.kind is not Kind.PLAIN:
             return False
         if self.holds_tensors:
