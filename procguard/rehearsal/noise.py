@@ -51,18 +51,14 @@ class Distances:
         self._first = references[0]
         self._second = references[-1]
         self._run = run
-        self._pairs = [
-            pair
-            for rank, updates in self._first.by_rank().items()
-            for pair in zip(updates, self._second.by_rank().get(rank, []), strict=False)
-        ]
+        self._pairs = _paired(self._first, self._second)
         self._noises = _accumulated_noise(self._pairs)
         self._repeated_pairs = _with_same_weights(
             pair for faults in range(1, run.faults + 1) for pair in repeated_updates(run, faults)
         )
         self.repeated = self._compare_repeated()
         self._updates = list(self._compare_updates())
-        self._drift = max((update.distance for update in self._updates), default=0.0)
+        self._drift = _overall_distance(_paired(self._first, run))
         self.tensors = list(self._compare_tensors())
 
     def effect(self) -> Deviation | None:
@@ -74,7 +70,7 @@ class Distances:
 
     def is_close(self) -> bool:
         """Return whether the noise is small, and the gradients and the models have stayed within it."""
-        gradients = Deviation("the gradients", self._drift, self._noises[-1])
+        gradients = Deviation("the gradients", self._drift, _overall_distance(self._pairs))
         is_within_noise = not any(found.exceeds(NOISE_FACTOR) for found in [gradients, *self.tensors])
         return bool(self.tensors) and self._drift <= SMALL_MAX and is_within_noise
 
@@ -116,6 +112,28 @@ class Distances:
             for name in sorted(first.keys() & second.keys() & actual.keys()):
                 noise = max(self._drift, _distance(first[name], second[name]))
                 yield Deviation(f"{name} in {file}", _distance(first[name], actual[name]), noise)
+
+
+def _paired(reference: Run, run: Run) -> list[tuple[Update, Update]]:
+    """Return each update of a run, after the same one of the reference."""
+    expected = reference.by_rank()
+    return [
+        (expected[attempt.rank][update.number - 1], update)
+        for attempt in run.attempts
+        for update in attempt.updates
+        if update.number <= len(expected.get(attempt.rank, []))
+    ]
+
+
+def _overall_distance(pairs: Iterable[tuple[Update, Update]]) -> float:
+    """Compare all gradients as one sample, because a gradient near zero has a large relative error."""
+    first: list[float] = []
+    second: list[float] = []
+    for old, new in pairs:
+        if old.gradients and new.gradients:
+            first += old.gradients
+            second += new.gradients
+    return _distance(first, second)
 
 
 def _accumulated_noise(pairs: Sequence[tuple[Update, Update]]) -> list[float]:

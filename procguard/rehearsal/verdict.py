@@ -296,9 +296,7 @@ class Verdict:
             distance = max(deviation.distance for deviation in distances.repeated)
             self._add("Samples", f"a repeated update's gradients differ by at most {_percent(distance)}.")
         if can_excuse and distances.is_close():
-            self._add(
-                "", f"All updates, and {len(distances.tensors)} tensors in files, are within the noise."
-            )
+            self._add("", f"The gradients and {len(distances.tensors)} saved tensors are within the noise.")
             unexplained = [suspect for suspect in unexplained if not suspect.is_count]
         if unexplained:
             self._doubt("Unsaved", "a resume loses these, and the noise hides whether that matters:")
