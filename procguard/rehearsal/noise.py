@@ -3,7 +3,7 @@
 Samples of the gradients and of the model files are compared by their relative distance. The distance between
 the two *references*, which had no faults, shows how much of that is noise. Noise has outliers: a rounding
 error can flip an activation, and so change a gradient by a few percent. An effect must therefore be larger
-than that, or recur at another fault, or appear in a file without having appeared in the gradients.
+than that, or recur in another update, or appear in a file without having appeared in the gradients.
 """
 
 from __future__ import annotations
