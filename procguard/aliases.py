@@ -228,6 +228,7 @@ MOVED = {
     "adapters.observers.training": "adapters.torch.one_world.trainer_session",
     "adapters.torch.checkpointing.generators": "adapters.torch.state.rng",
     "client.healing.tensor_sums": "arrays.device_sums",
+    "lighthouse.leases": "lighthouse.heartbeats",
     "adapters.torch.checkpointing.consolidation": "adapters.torch.checkpointing.resuming.recovery",
     "adapters.torch.checkpointing.restoration": "adapters.torch.checkpointing.resuming.mirror_transfer",
     **{
