@@ -21,10 +21,9 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from .locations import is_installed
+from .distributions import file_of, is_installed_module
 from .patches import defining_module, foreign_code
 
 if TYPE_CHECKING:
@@ -255,15 +254,6 @@ def environment_diff(before: dict[str, str], after: dict[str, str]) -> dict[str,
     return {key: after.get(key) for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
 
 
-def file_of(name: str) -> str:
-    """Return the file of a loaded module, without triggering a lazy module's ``__getattr__``."""
-    try:
-        spec = object.__getattribute__(sys.modules[name], "__dict__")["__spec__"]
-        return str(spec.origin) if spec.has_location and spec.name == name else ""
-    except (KeyError, AttributeError):
-        return ""
-
-
 def is_user_code(name: str) -> bool:
     file = file_of(name)
     return (
@@ -271,35 +261,3 @@ def is_user_code(name: str) -> bool:
         and not is_installed_module(name, file)
         and not name.startswith((GENERATED_MODULE_PREFIX, "_procguard_hook"))
     )
-
-
-def is_installed_module(name: str, file: str) -> bool:
-    """Whether the module ``name``, which was loaded from ``file``, is installed code.
-
-    Outside ``site-packages``, as after ``pip install --target``, a ``NAME.dist-info/RECORD`` next to its
-    package must list it. That of an editable install lists only a pointer to the source.
-    """
-    if is_installed(file):
-        return True
-    depth = name.count(".") + 1
-    if os.path.basename(file).startswith("__init__."):
-        depth += 1
-    root, *parts = file.rsplit("/", depth)
-    return len(parts) == depth and "/".join(parts) in _recorded_files(root)
-
-
-@cache
-def _recorded_files(root: str) -> frozenset[str]:
-    """Return the relative paths of the files that the distributions in ``root`` have installed.
-
-    This runs inside of imports, where ``importlib.metadata`` cannot be loaded.
-    """
-    try:
-        directories = [entry for entry in os.listdir(root) if entry.endswith(".dist-info")]
-    except OSError:
-        return frozenset()
-    files = set[str]()
-    for directory in directories:
-        with suppress(OSError), open(f"{root}/{directory}/RECORD", "rb") as record:
-            files.update(os.fsdecode(line.partition(b",")[0]) for line in record)
-    return frozenset(files)

@@ -34,13 +34,12 @@ from functools import wraps
 from itertools import takewhile
 from typing import Any
 
+from .distributions import file_of, is_installed_module
 from .import_log import (
     SEEDED_KEY,
     STANDARD_LIBRARY,
     SYS_PATH_KEY,
     environment_diff,
-    file_of,
-    is_installed_module,
     is_user_code,
 )
 from .locations import unlisted_package

@@ -8,7 +8,7 @@ import pytest
 
 from procguard.agent.workers.preload_plan import Patch, Plan
 from procguard.agent.workers.warm_policy import explain_restart
-from procguard.hook.import_log import is_installed_module
+from procguard.hook.distributions import is_installed_module
 from tests.agent.workers.test_import_order import STANDBY, WORKER, python
 from tests.harness.waiting import until
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from procguard.adapters.torch.internals.frames import running_frames, variables_of
 from procguard.adapters.torch.state import objects
 from procguard.adapters.torch.state.values import SCALARS
-from procguard.hook.import_log import file_of, is_installed_module
+from procguard.hook.distributions import file_of, is_installed_module
 
 ITEMS_MAX = 16
 _NOT_SEARCHED = frozenset({"procguard", "tqdm", "rich", "numpy", *sys.stdlib_module_names})
