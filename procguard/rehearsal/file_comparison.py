@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from procguard.rehearsal.noise import is_beyond_noise
 from procguard.rehearsal.records import CHECKSUM, Output, Run
 from procguard.system.text import abridge
 
@@ -87,8 +88,23 @@ def _compare_noisy_model(name: str, references: Sequence[Run], run: Run, result:
     actual = run.written_at.get(name)
     if None not in (first, actual) and first == references[-1].written_at.get(name) != actual:
         result.problems.append(f"{name} was last written after update {actual} instead of {first}")
-    else:
-        result.noisy.append(name)
+        return
+    result.noisy.append(name)
+    outputs = references[0].outputs[name], references[-1].outputs[name], run.outputs[name]
+    if remark := _other_number(*outputs):
+        result.remarks.append(f"{name} {remark}")
+
+
+def _other_number(first: Output, second: Output, actual: Output) -> str:
+    """Describe the first number that differs by more than the noise, or return an empty string."""
+    for name in first.parts:
+        try:
+            numbers = [float(output.parts[name]) for output in (first, second, actual)]
+        except (KeyError, ValueError):
+            continue
+        if is_beyond_noise(*numbers):
+            return f"has {actual.parts[name]} instead of {first.parts[name]} in {name}"
+    return ""
 
 
 def _tensor_names(output: Output) -> list[str]:

@@ -114,6 +114,12 @@ class Distances:
                 yield Deviation(f"{name} in {file}", _distance(first[name], actual[name]), noise)
 
 
+def is_beyond_noise(first: float, second: float, actual: float) -> bool:
+    """Return whether a number in a model file is far from those of the two references."""
+    deviation = Deviation("a number", _distance([first], [actual]), _distance([first], [second]))
+    return deviation.exceeds(FILE_NOISE_FACTOR, SMALL_MAX)
+
+
 def _paired(reference: Run, run: Run) -> list[tuple[Update, Update]]:
     """Return each update of a run, after the same one of the reference."""
     expected = reference.by_rank()

@@ -23,9 +23,12 @@ from procguard.rehearsal.tensor_files import file_checksum, leaves_of, tensors_i
 
 TEXT_BYTES_MAX = 32 << 20
 _MODEL_NAME = re.compile(
-    r"\.(bin|ckpt|distcp|gguf|h5|joblib|msgpack|npy|onnx|pickle|pkl|pt|pth|safetensors)$"
+    r"\.(bin|ckpt|distcp|gguf|h5|joblib|msgpack|npy|onnx|pickle|pkl|pt|pth|safetensors|tar)"
+    r"(\.(bz2|gz|xz|zst))?$"
 )
 """Such a file counts as a model even if only its bytes can be compared."""
+_PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
+_CACHE_NAME = re.compile(r"/(__pycache__|\.cache|\.triton|torchinductor_[^/]*)/|^/(dev|proc|sys)/")
 _LOG_NAME = re.compile(r"\.log$|tfevents|\.wandb$")
 _TIME_NAME = re.compile(
     r"(?<![a-z])((run|wall)?time(stamp)?|sec(ond)?s?|minutes|hours|elapsed|took|duration|eta|throughput)"
@@ -64,12 +67,27 @@ def last_writes(attempts: Sequence[Attempt], out: Path) -> dict[str, int]:
     return by_name
 
 
-def read_models_elsewhere(names: Iterable[str], out: Path) -> dict[str, Output]:
-    """Return the models among the absolute paths. Call this before the next run replaces them."""
-    paths = [Path(name) for name in names if os.path.isabs(name)]
-    candidates = [path for path in paths if _MODEL_NAME.search(path.name) or zipfile.is_zipfile(path)]
-    outputs = {str(path): _read(path, out.parent) for path in candidates}
-    return {name: output for name, output in outputs.items() if output.has_tensors}
+def read_outputs_elsewhere(names: Iterable[str], out: Path) -> dict[str, Output]:
+    """Return the files among the absolute paths. Call this before the next run replaces them.
+
+    Only models are compared. Any other file counts as a log, because each run may have appended to it.
+    """
+    outputs = {}
+    for path in (Path(name) for name in names if os.path.isabs(name)):
+        may_be_model = _is_model_if_binary(path) or zipfile.is_zipfile(path)
+        if may_be_model and (output := _read(path, out.parent)).has_tensors:
+            outputs[str(path)] = output
+        elif not _CACHE_NAME.search(str(path)):
+            outputs[str(path)] = Output(is_log=True)
+    return outputs
+
+
+def _is_model_if_binary(path: Path) -> bool:
+    if _MODEL_NAME.search(path.name):
+        return True
+    with suppress(OSError), path.open("rb") as file:
+        return file.read(2) in _PICKLE_STARTS
+    return False
 
 
 def _read(path: Path, run_directory: Path) -> Output:
@@ -81,7 +99,7 @@ def _read(path: Path, run_directory: Path) -> Output:
         has_tensors = any(value.startswith(CHECKSUM) for value in values.values())
         samples = {name: sample for name, sample in tensors.samples.items() if name in values}
         return replace(_from_values(values, has_tensors=has_tensors), samples=samples)
-    is_model = bool(_MODEL_NAME.search(path.name))
+    is_model = _is_model_if_binary(path)
     if path.stat().st_size > TEXT_BYTES_MAX:
         with path.open("rb") as file:
             checksum = file_checksum(file, path.stat().st_size)

@@ -18,7 +18,7 @@ from procguard.demo.processes import running_tagged
 from procguard.rehearsal.comparison import lengths_of
 from procguard.rehearsal.directory import RunDirectory
 from procguard.rehearsal.launches import launcher_arguments, launcher_environment
-from procguard.rehearsal.outputs import last_writes, read_models_elsewhere, read_outputs
+from procguard.rehearsal.outputs import last_writes, read_outputs, read_outputs_elsewhere
 from procguard.rehearsal.records import FaultKind, Instructions, Run
 from procguard.system.text import format_duration
 
@@ -60,7 +60,7 @@ class Runner:
         self._run.duration_s = time.monotonic() - began_at
         out = self._directory.out
         self._run.written_at = last_writes(self._run.attempts, out)
-        self._run.outputs = read_outputs(out) | read_models_elsewhere(self._run.written_at, out)
+        self._run.outputs = read_outputs(out) | read_outputs_elsewhere(self._run.written_at, out)
         return self._run
 
     def _launch(self) -> None:

@@ -34,6 +34,8 @@ class Suspect(NamedTuple):
     """Whether it has its value of the job's first step again."""
     is_periodic: bool
     """Whether it also starts over in the reference, as a batch index does."""
+    is_per_epoch: bool
+    """Whether the script sets it back before each epoch, as it does a meter."""
     is_constant: bool
     """Whether it never changes in the reference, as the number of the first epoch."""
     is_lasting: bool
@@ -63,13 +65,14 @@ class Suspect(NamedTuple):
         if self.holds_tensors:
             return self.is_periodic
         if self.is_noisy:
-            return self.changes_each_step
-        return self.is_periodic or not self.is_lasting
+            return self.changes_each_step or self.is_per_epoch
+        return self.is_periodic or self.is_per_epoch or not self.is_lasting
 
     @property
-    def is_count(self) -> bool:
-        """Whether it is a plain value that is the same in every run, as a count of tokens is."""
-        return self.kind is Kind.PLAIN and not (self.is_noisy or self.holds_tensors)
+    def is_count_or_table(self) -> bool:
+        """Whether it is the same in every run, as a count of tokens or a sampler's timesteps are."""
+        is_table = self.kind is Kind.TENSOR and not self.changes_each_step
+        return (self.kind is Kind.PLAIN or is_table) and not (self.is_noisy or self.holds_tensors)
 
     @property
     def is_setting(self) -> bool:
@@ -145,6 +148,17 @@ def _window_before(run: Run, faults: int, rank: int, step: int) -> _Window | Non
     return None
 
 
+def _epoch_starts(run: Run, rank: int) -> list[_Window]:
+    """Return the rank's windows in which an epoch begins without a restart."""
+    return [
+        _Window(attempt, updates)
+        for attempt in run.attempts
+        if attempt.rank == rank
+        for updates, update in enumerate(attempt.updates)
+        if updates and update.begins_epoch
+    ]
+
+
 class _Resume:
     """One rank's windows on both sides of a fault, and what the references show about each variable."""
 
@@ -154,6 +168,7 @@ class _Resume:
         self._before = before
         self._after = _Window(attempt, attempt.updates.index(resumed))
         self._start = _Window(next(first for first in run.attempts if first.rank == rank), 0)
+        self._epoch_starts = _epoch_starts(run, rank)
         self._before_on_rank_0 = _window_before(run, attempt.faults, 0, resumed.number - 1) or before
         expected = references[0].by_rank().get(rank, [])
         self._length = len(expected)
@@ -235,6 +250,11 @@ class _Resume:
             return not self._after.values(label).isdisjoint(self._start.values(label))
         return self._history[label][:1] == [self._after.at_update[label]]
 
+    def _is_per_epoch(self, label: str) -> bool:
+        initial = _values_in(self._start.at_forwards[:1], label)
+        found = [_values_in(window.at_forwards, label) for window in self._epoch_starts]
+        return bool(found) and all(initial & values for values in found)
+
     def _suspect(self, label: str, expected: str, actual: str) -> Suspect:
         initial, *later = self._history[label]
         # By the update, the repeated step may have added to a sum that had started over.
@@ -246,6 +266,7 @@ class _Resume:
             actual if actual == initial else min(restarted_at, default=actual),
             has_started_over=bool(restarted_at) or self._has_started_over(label),
             is_periodic=initial in later,
+            is_per_epoch=self._is_per_epoch(label),
             is_constant=not later,
             is_lasting=label in self._lasting,
             is_noisy=label in self._noisy,

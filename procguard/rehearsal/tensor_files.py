@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import pickle  # noqa: TID251  # every class and function is replaced by ``_Inert``
+import re
 import struct
 import zipfile
 import zlib
@@ -21,6 +22,7 @@ from procguard.rehearsal.records import CHECKSUM
 
 CHUNK_BYTES = 8 << 20
 HEADER_BYTES_MAX = 100 << 20
+NUMPY_PREFIX_BYTES = 10
 SAMPLE_BYTES = 128
 _FLOAT_CODES = {
     "HalfStorage": "e",
@@ -57,6 +59,8 @@ def tensors_in(path: Path) -> Tensors | None:
     try:
         if path.suffix == ".safetensors":
             return _safetensors(path)
+        if path.suffix == ".npy":
+            return _numpy_array(path)
         with zipfile.ZipFile(path) as archive:
             if archive.infolist()[0].header_offset:  # the last of several archives, as DCP writes them
                 return None
@@ -106,6 +110,31 @@ def _safetensors(path: Path) -> Tensors:
     return tensors
 
 
+def _numpy_array(path: Path) -> Tensors:
+    with path.open("rb") as file:
+        tensors = Tensors({"its array": f"{CHECKSUM}{file_checksum(file, path.stat().st_size)}"}, {})
+        file.seek(0)
+        _add_array_sample(tensors, "its array", file)
+    return tensors
+
+
+def _members_of(archive: zipfile.ZipFile) -> Tensors:
+    tensors = Tensors({}, {})
+    for member in archive.infolist():
+        tensors.values[member.filename] = f"{CHECKSUM}{member.CRC}"
+        if member.filename.endswith(".npy"):
+            with archive.open(member) as file:
+                _add_array_sample(tensors, member.filename, file)
+    return tensors
+
+
+def _add_array_sample(tensors: Tensors, name: str, file: IO[bytes]) -> None:
+    """Read a file in NumPy's format, whose header is one line after a prefix of fixed length."""
+    file.read(NUMPY_PREFIX_BYTES)
+    if found := re.search(rb"{'descr': '<f(\d)'", file.readline(HEADER_BYTES_MAX)):
+        tensors.add_sample(name, f"F{8 * int(found[1])}", file.read(SAMPLE_BYTES))
+
+
 class _Inert:
     """Stands in for a class or a function, and only keeps what the pickle gives it."""
 
@@ -150,7 +179,7 @@ class _InertUnpickler(pickle.Unpickler):
 def _torch_tensors(archive: zipfile.ZipFile) -> Tensors:
     root = archive.namelist()[0].partition("/")[0]
     if f"{root}/data.pkl" not in archive.namelist():  # such as NumPy's
-        return Tensors({member.filename: f"{CHECKSUM}{member.CRC}" for member in archive.infolist()}, {})
+        return _members_of(archive)
     with archive.open(f"{root}/data.pkl") as file:
         content = _InertUnpickler(file).load()
     tensors = Tensors({}, {})

@@ -297,7 +297,7 @@ class Verdict:
             self._add("Samples", f"a repeated update's gradients differ by at most {_percent(distance)}.")
         if can_excuse and distances.is_close():
             self._add("", f"The gradients and {len(distances.tensors)} saved tensors are within the noise.")
-            unexplained = [suspect for suspect in unexplained if not suspect.is_count]
+            unexplained = [suspect for suspect in unexplained if not suspect.is_count_or_table]
         if unexplained:
             self._doubt("Unsaved", "a resume loses these, and the noise hides whether that matters:")
             self._name(unexplained)

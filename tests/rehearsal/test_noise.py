@@ -367,3 +367,52 @@ def test_a_difference_is_not_blamed_on_what_only_a_later_resume_loses(first):
 def test_a_sum_is_shown_with_the_value_that_it_had_before_the_repeated_step(is_noisy):
     job = Simulation(is_noisy=is_noisy, gradient=lambda state: 1 + state["seen"])
     assert "restarted at 0." in job.judge(job.run(running=0))[1]
+
+
+@pytest.mark.parametrize(
+    ("resets", "expected"),
+    [({11, 21, 31}, Outcome.MATCHES), ({11, 21}, Outcome.INCONCLUSIVE), (set(), Outcome.INCONCLUSIVE)],
+)
+def test_a_noisy_number_that_rarely_changes_is_excused_if_each_epoch_resets_it(resets, expected):
+    job = Simulation()
+    run = job.run()
+    label = "`accuracy` (train.py)"
+    for finished in [*job.references, run]:
+        for attempt in finished.attempts:
+            forwards = [reading for reading in attempt.readings if reading.is_forward]
+            for forward, update in zip(forwards, attempt.updates, strict=True):
+                update.begins_epoch = update.number % 10 == 1
+                is_first = update is attempt.updates[0]
+                update.variables[label] = str(job.random.random()) if is_first else "100"
+                forward.variables[label] = "0" if is_first or update.number in resets else "100"
+    outcome, output = job.judge(run)
+    assert outcome is expected and "`accuracy`" in output, output
+
+
+@pytest.mark.parametrize(("scale", "is_remarked"), [("0.081", True), ("0.2501", False)])
+def test_a_number_in_a_noisy_model_file_gets_a_remark_if_noise_does_not_explain_it(scale, is_remarked):
+    job = Simulation()
+    run = job.run(running=0)
+    for finished, value in zip([*job.references, run], ["0.25", "0.250001", scale], strict=True):
+        finished.outputs["model.pt"] = Output({"weight": f"#{value}", "scale": value}, has_tensors=True)
+    outcome, output = job.judge(run)
+    assert outcome is Outcome.MATCHES and (f"{scale} instead of 0.25 in scale" in output) == is_remarked
+
+
+@pytest.mark.parametrize(
+    ("changes_until", "weight", "expected"),
+    [(2, 1.0, Outcome.MATCHES), (2, 1.005, Outcome.INCONCLUSIVE), (40, 1.0, Outcome.INCONCLUSIVE)],
+)
+def test_a_rarely_changed_tensor_is_excused_if_the_model_stays_within_the_noise(
+    changes_until, weight, expected
+):
+    job = Simulation()
+    run = job.run()
+    job.save_models(run, weight=weight)
+    label = "`timesteps` (train.py)"
+    job.add_variable(run, label, lambda count: f"{Kind.TENSOR.value}{min(count, changes_until)}")
+    for attempt in run.attempts[1:]:
+        for update in attempt.updates:
+            update.variables[label] = f"{Kind.TENSOR.value}0"
+    outcome, output = job.judge(run)
+    assert outcome is expected and label in output, output

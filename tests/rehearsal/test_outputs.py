@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gzip
 import os
+import pickle  # noqa: TID251
 
 import pytest
 
@@ -11,7 +13,7 @@ from procguard.errors import UsageError
 from procguard.rehearsal import launches
 from procguard.rehearsal.directory import RunDirectory
 from procguard.rehearsal.file_comparison import compare_files
-from procguard.rehearsal.outputs import last_writes, read_models_elsewhere, read_outputs
+from procguard.rehearsal.outputs import last_writes, read_outputs, read_outputs_elsewhere
 from procguard.rehearsal.records import Attempt, Run, Update, Write
 from procguard.rehearsal.tensor_files import SAMPLE_BYTES
 
@@ -71,6 +73,18 @@ def test_finite_floating_point_tensors_are_sampled(tmp_path, dtype):
     assert [output.samples for output in read_outputs(tmp_path).values()] == [expected] * 2
 
 
+@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
+def test_floating_point_arrays_are_sampled(tmp_path, dtype):
+    np = pytest.importorskip("numpy")
+    weight = np.linspace(-1, 1, 999, dtype=dtype)
+    np.save(tmp_path / "one.npy", weight)
+    np.savez_compressed(tmp_path / "two.npz", weight=weight, steps=np.arange(3))
+    outputs = read_outputs(tmp_path)
+    expected = weight[: SAMPLE_BYTES // weight.itemsize].tolist()
+    assert outputs["one.npy"].samples == {"its array": expected}
+    assert outputs["two.npz"].samples == {"weight.npy": expected}
+
+
 def test_arrays_and_scores_beside_the_tensors_count_and_need_a_fixed_name(tmp_path):
     torch = pytest.importorskip("torch")
     for value in (1, 2):
@@ -93,7 +107,22 @@ def test_models_are_found_wherever_the_script_has_written_them(tmp_path):
     writes = [Write(updates=1, path=str(tmp_path / name)) for name in names]
     written = last_writes([Attempt(0, 1, updates=[Update(0, 1, number=8)], writes=writes)], out)
     assert written == {str(tmp_path / "best"): 8, "last.pt": 8, str(tmp_path / "notes.txt"): 8}
-    assert list(read_models_elsewhere(written, out)) == [str(tmp_path / "best")]
+    outputs = read_outputs_elsewhere(written, out)
+    assert outputs.pop(str(tmp_path / "best")).has_tensors
+    assert outputs.pop(str(tmp_path / "notes.txt")).is_log and not outputs
+
+
+def test_pickles_and_compressed_models_elsewhere_are_compared_and_caches_are_left_out(tmp_path):
+    (tmp_path / "__pycache__").mkdir()
+    contents = {
+        "save.p": pickle.dumps([0.5]),
+        "best.pt.gz": gzip.compress(b"x"),
+        "__pycache__/a.pyc": b"\xff",
+    }
+    for name, content in contents.items():
+        (tmp_path / name).write_bytes(content)
+    outputs = read_outputs_elsewhere([str(tmp_path / name) for name in contents], tmp_path / "run/out")
+    assert [output.has_tensors for output in outputs.values()] == [True, True]
 
 
 @pytest.mark.parametrize(

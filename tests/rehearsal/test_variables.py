@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from importlib import import_module
 
 import pytest
 
 pytest.importorskip("torch")
+
+import torch
 
 from procguard.rehearsal.probe.variables import StateReader
 
@@ -21,3 +24,27 @@ def test_a_librarys_private_attributes_are_left_out_wherever_it_is_installed(tmp
     vars(engine).update(step=1, _cache=2)
     labels = " ".join(StateReader().describe())
     assert "`engine.step`" in labels and ("`engine._cache`" in labels) == (package == "own_engine")
+
+
+@dataclass(slots=True)
+class Meter:
+    total: int = 3
+
+
+def test_slots_suspended_generators_and_frozen_parameters_are_described():
+    def counting():
+        calls = 5
+        while True:
+            yield calls
+
+    meter = Meter()
+    counter = counting()
+    next(counter)
+    model = torch.nn.Linear(2, 2)
+    model.bias.requires_grad = False
+    described = {
+        label.split("`")[1]: text for label, text in StateReader().describe().items() if "`" in label
+    }
+    assert (described["meter.total"], described["counter.calls"]) == ("3", "5")
+    assert described["model.requires_grad"] == "True for 1 of 2 tensors"
+    assert next(counter) == 5 and meter.total == 3

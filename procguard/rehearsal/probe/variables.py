@@ -130,6 +130,8 @@ def _describe(value: Any) -> Iterator[tuple[str, str]]:
 def _describe_module(module: torch.nn.Module) -> Iterator[tuple[str, str]]:
     if parameters := list(module.parameters()):
         yield "", _checksum(Kind.WEIGHTS, sampled_checksum(parameters))
+        trained = sum(parameter.requires_grad for parameter in parameters)
+        yield ".requires_grad", f"True for {trained} of {len(parameters)} tensors"
     # The buffers that a state dict omits are usually caches, which a restart may rebuild in another size.
     buffers = [
         buffer

@@ -114,10 +114,15 @@ def members_of(value: Any, *, with_tensors: bool = False) -> dict[str, Any]:
         return {
             key: member for key, member in members.items() if _is_saved_in_optimizer(type(value), key, member)
         }
+    return members | slot_values(value)
+
+
+def slot_values(value: Any) -> dict[str, Any]:
+    values = {}
     for name, slot in _slots_of(value).items():
         with suppress(AttributeError):  # the slot is empty
-            members[name] = slot.__get__(value)
-    return members
+            values[name] = slot.__get__(value)
+    return values
 
 
 def _is_saved_in_optimizer(kind: type, key: str, value: Any) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Container, Iterator
 from contextlib import suppress
 from functools import cache
 from itertools import islice
-from types import FunctionType, ModuleType
+from types import FunctionType, GeneratorType, ModuleType
 from typing import Any, NamedTuple
 
 from procguard.adapters.torch.internals.frames import running_frames, variables_of
@@ -98,10 +98,17 @@ def _members(owner: Variable, skipped: Container[str | None]) -> Iterator[Variab
     elif kind in (list, tuple, deque):
         if len(value) <= ITEMS_MAX:
             members = {f"[{index}]": item for index, item in enumerate(list(value))}
+    elif kind is GeneratorType:
+        frame = value.gi_frame
+        # The variables of a running generator are among the roots.
+        if frame and not value.gi_running and _is_of_script(frame.f_globals.get("__name__")):
+            members = {f".{name}": item for name, item in variables_of(frame).items() if name.isidentifier()}
     elif (library := _library_of(value)) not in skipped:
         hidden = "_" if library else "__"
-        attributes = _attributes(value, library).items()
-        members = {f".{key}": item for key, item in attributes if not str(key).startswith(hidden)}
+        attributes = _attributes(value, library)
+        if library is None:
+            attributes |= objects.slot_values(value)
+        members = {f".{key}": item for key, item in attributes.items() if not str(key).startswith(hidden)}
     for suffix, member in members.items():
         yield Variable(owner.path + suffix, owner.place, member, owner.depth + 1)
 
