@@ -272,7 +272,7 @@ class _Resume:
             is_noisy=label in self._noisy,
             changes_each_step=len(later) * UPDATES_PER_STEP_MAX >= self._length,
             holds_tensors=any(
-                item.startswith(f"{_path_of(label)}[") and Kind.of(value) in (Kind.TENSOR, Kind.WEIGHTS)
+                item.startswith(_member_prefixes(label)) and Kind.of(value) in (Kind.TENSOR, Kind.WEIGHTS)
                 for item, value in self._reference.items()
             ),
         )
@@ -321,11 +321,11 @@ def _without_members(suspects: Sequence[Suspect]) -> list[Suspect]:
     for suspect in suspects:
         if not suspect.label.startswith(prefixes):
             kept.append(suspect)
-            path = _path_of(suspect.label)
-            prefixes += (f"{path}.", f"{path}[")
+            prefixes += _member_prefixes(suspect.label)
     return kept
 
 
-def _path_of(label: str) -> str:
+def _member_prefixes(label: str) -> tuple[str, str]:
     """Return how the labels of a variable's members begin. A label is "`expression` (file)"."""
-    return label.rpartition("` (")[0]
+    path = label.rpartition("` (")[0]
+    return f"{path}.", f"{path}["

@@ -35,6 +35,13 @@ def counting():
     return count
 count = counting()
 """
+AVERAGER = """
+def averaging():
+    total = torch.zeros(8)
+    while True:
+        yield total.lerp_(model[0].bias.data, 0.02)
+averager = averaging()
+"""
 AVERAGE = "average = torch.optim.swa_utils.AveragedModel(model)\n"
 USES_AVERAGE = {
     "after_update": "average.update_parameters(model)",
@@ -92,6 +99,9 @@ OMISSIONS = {
         setup="shadow = {}",
         after_update="shadow.setdefault(0, torch.zeros(8)).lerp_(model[0].bias.data, 0.02)",
         end="model[0].bias.data = shadow[0]\ntorch.jit.script(model).save('averaged.pt')\nsys.exit()",
+    ),
+    "averager": epoch_loop(
+        setup=AVERAGER, after_update="averaged = next(averager)", end="np.save(out / 'bias.npy', averaged)"
     ),
     "penalty": epoch_loop(
         setup="penalty = 0.0",

@@ -46,5 +46,6 @@ def test_slots_suspended_generators_and_frozen_parameters_are_described():
         label.split("`")[1]: text for label, text in StateReader().describe().items() if "`" in label
     }
     assert (described["meter.total"], described["counter.calls"]) == ("3", "5")
+    assert described["counter"] == "started"
     assert described["model.requires_grad"] == "True for 1 of 2 tensors"
     assert next(counter) == 5 and meter.total == 3

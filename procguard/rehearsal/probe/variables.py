@@ -6,12 +6,14 @@ across each fault. Large values are only sampled or counted, to keep that cheap.
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import random
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from types import GeneratorType
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -112,6 +114,8 @@ def _describe(value: Any) -> Iterator[tuple[str, str]]:
         # The search leaves out the items of a long list, which may be the weights of an averaged model.
         if kind is list and len(value) > ITEMS_MAX and issubclass(type(value[0]), torch.Tensor):
             yield "[:]", _checksum(Kind.TENSOR, sampled_checksum(value[:: len(value) // ITEMS_MAX]))
+    elif kind is GeneratorType:  # a new one has no variables to compare
+        yield "", "not started" if inspect.getgeneratorstate(value) == inspect.GEN_CREATED else "started"
     elif kind is torch.Tensor and value.numel() == 1:
         yield "", str(value.item())
     elif issubclass(kind, torch.Tensor):
