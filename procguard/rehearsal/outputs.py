@@ -28,7 +28,7 @@ _MODEL_NAME = re.compile(
 )
 """Such a file counts as a model even if only its bytes can be compared."""
 _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
-_CACHE_NAME = re.compile(r"/(__pycache__|\.cache|\.triton|torchinductor_[^/]*)/|^/(dev|proc|sys)/")
+_CACHE_NAME = re.compile(r"/(__pycache__|\.cache|\.triton|torchinductor_[^/]*)/|^/(dev|proc|sys)/|\.lock$")
 _LOG_NAME = re.compile(r"\.log$|tfevents|\.wandb$")
 _TIME_NAME = re.compile(
     r"(?<![a-z])((run|wall)?time(stamp)?|sec(ond)?s?|minutes|hours|elapsed|took|duration|eta|throughput)"
