@@ -416,3 +416,14 @@ def test_a_rarely_changed_tensor_is_excused_if_the_model_stays_within_the_noise(
             update.variables[label] = f"{Kind.TENSOR.value}0"
     outcome, output = job.judge(run)
     assert outcome is expected and label in output, output
+
+
+def test_what_a_later_resume_shows_to_be_bookkeeping_does_not_excuse_an_earlier_difference():
+    job = Simulation()
+    run = job.run(seen=0)
+    # The count starts over again at the second resume, and has caught up when the job ends.
+    run.attempts[2] = job.attempt(2, first=23, last=40, changes={"seen": 0})
+    run.attempts[2].updates[-1].variables["`seen` (train.py)"] = "39"
+    run.attempts[1].updates[-1].rates = 2
+    outcome, output = job.judge(run)
+    assert outcome is Outcome.DIFFERS and "`seen`" in output, output

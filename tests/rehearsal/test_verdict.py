@@ -162,6 +162,13 @@ def test_the_summary_has_the_injected_faults_and_each_ranks_largest_snapshot(epo
     assert judge_ranks(two_ranks((1, 20)))[0].outcome is Outcome.INCONCLUSIVE
 
 
+def test_a_rank_without_snapshots_adds_nothing_to_their_size():
+    run = two_ranks((1, 9), (8, 20))
+    run.attempts[0].updates[0].snapshot_bytes = 500
+    verdict, _ = judge_ranks(run)
+    assert dict(verdict.lines)["Snapshot"].startswith("500 ")
+
+
 def model(weight="#1", **parts):
     return Output({"weight": weight} | parts, has_tensors=True)
 

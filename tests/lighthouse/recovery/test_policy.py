@@ -9,7 +9,7 @@ import pytest
 
 from procguard.agent.command_line.job_plan import build_plan
 from procguard.agent.command_line.options import parse
-from procguard.lighthouse.recovery.limits import limit_on_failure
+from procguard.lighthouse.recovery.limits import PAUSE_S_MIN, limit_on_failure, time_left_s
 from procguard.lighthouse.recovery.nodes import Cluster
 from procguard.lighthouse.recovery.policy import MEMORY_EVIDENCE_S, STANDBY_BLAMED_S, Attempt, decide
 from procguard.wire.recovery_messages import AttemptReport, Decision, RestartLimits
@@ -70,6 +70,22 @@ def test_restarts_back_off_for_as_long_as_the_job_has_trained(trained_s, earlier
     assert pauses_s[:6] == [0, 5, 10, 20, 40, 60]
     last_began_s = sum(pauses_s) + START_S * (len(pauses_s) - 1)
     assert period_s <= last_began_s <= period_s + START_S
+
+
+def test_a_pause_is_explained_by_the_failures_and_the_time_that_is_left():
+    job = Job()
+    job.fail(50)
+    decision = job.fail()
+    assert [float(number) for number in re.findall(r"[\d.]+", decision.reason)] == [5, 2, 40]
+
+
+@pytest.mark.parametrize(("left_s", "is_last"), [(PAUSE_S_MIN, False), (PAUSE_S_MIN / 2, True)])
+def test_an_attempt_is_the_last_only_if_no_pause_fits_between_its_start_and_the_periods_end(left_s, is_last):
+    job = Job()
+    job.fail(100)
+    last = job.restarts_until_the_end()[-1]
+    earlier = last._replace(pause_s=time_left_s(last.history) - left_s)
+    assert bool(limit_on_failure(earlier, AttemptReport(job.limits), 1)) == is_last
 
 
 def test_a_new_step_ends_the_incident_and_a_repeated_one_does_not():
@@ -144,6 +160,16 @@ def test_a_script_that_leaks_memory_gets_its_snapshots_back():
     job = Job()
     assert [job.fail(100, ran_out_of_memory=True).frees_memory for _ in range(4)] == [True] + [False] * 3
     assert job.fail(MEMORY_EVIDENCE_S, ran_out_of_memory=True).frees_memory
+
+
+def test_snapshots_that_return_after_a_day_have_another_reason_than_those_that_did_not_help():
+    after_a_day = Job()
+    leaking = Job()
+    for job in (after_a_day, leaking):
+        job.fail(100, ran_out_of_memory=True)
+    decisions = after_a_day.fail(MEMORY_EVIDENCE_S), leaking.fail(100, ran_out_of_memory=True)
+    assert not any(decision.frees_memory for decision in decisions)
+    assert decisions[0].reason != decisions[1].reason
 
 
 def test_a_leaking_script_loses_its_snapshots_once_more_before_the_job_ends():
