@@ -113,8 +113,8 @@ OMISSIONS = {
         "for epoch", "model[1].reset_running_stats()\nfor epoch"
     ),
 }
-HIDDEN_BY_NOISE = ("total", "baseline", "penalty")
-"""These are noisy sums like a running loss, so a rehearsal with noise is inconclusive."""
+HIDDEN_BY_NOISE = ("total", "baseline", "penalty", "averager")
+"""These look like a running loss or a cache, so a rehearsal with noise names them, but is inconclusive."""
 GLOO = "dist.init_process_group('gloo')\n"
 CORRECT = {
     "saver": epoch_loop(
