@@ -148,7 +148,7 @@ mutants: $(TORCH_READY) $(READY) ## Plant bugs in MODULE, and list those that it
 
 check: lint test ## Run lint and test, before you submit a change
 
-# About three hours, on an idle machine. ONLY=quorum runs one benchmark, and ONLY=one_world.step one part.
+# About four hours, on an idle machine. ONLY=quorum runs one benchmark, and ONLY=one_world.step one part.
 bench: $(PEERS)/.ready ## Run the benchmarks (needs an idle machine)
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 
@@ -270,6 +270,7 @@ $(INTEGRATIONS_READY): $(TORCH_READY) $(READY) constraints/trackers.txt
 	touch $@
 
 # ProcGuard and what it is measured beside. PyTorch comes first: pip then takes it as it is.
+# NVRx and DLRover have directories of their own, so that no other job sees their packages.
 $(PEERS)/.ready: pyproject.toml benchmarks/peers.txt
 	@$(CHECK_PYTHON)
 	@echo 'Setting up $(PEERS): two minutes, once.'
@@ -277,4 +278,7 @@ $(PEERS)/.ready: pyproject.toml benchmarks/peers.txt
 	$(PEERS)/bin/python $(PIP_INSTALL) torch==2.13.0
 	$(PEERS)/bin/python $(PIP_INSTALL) --requirement benchmarks/peers.txt \
 		--editable '.[bucket,demo,web]'
+	$(PEERS)/bin/python $(PIP_INSTALL) --no-deps --upgrade --target $(PEERS)/nvrx \
+		nvidia-resiliency-ext==0.4.1 defusedxml nvidia-ml-py
+	$(PEERS)/bin/python $(PIP_INSTALL) --upgrade --target $(PEERS)/dlrover 'dlrover[k8s]==0.6.1'
 	touch $@

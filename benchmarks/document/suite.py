@@ -32,6 +32,9 @@ ONE_WORLD_PARTS = {
     "snapshots": 3,
     "streams": 1,
     "resume": 2,
+    "peers.loop": 25,
+    "peers.trainer": 20,
+    "peers.step": 9,
 }
 """The minutes that each part takes."""
 SUITE = (

@@ -69,12 +69,12 @@ def take_turns(count: int, *, times_standby: bool) -> tuple[list[dict[str, float
     return rounds, standby
 
 
-def ratio_of_means(rounds: list[dict[str, float]], mode: str) -> tuple[float, float]:
+def ratio_of_means(rounds: list[dict[str, float]], mode: str, plain: str = TORCHRUN) -> tuple[float, float]:
     """Also return half the width of the ratio's confidence interval."""
-    pairs = [(each[TORCHRUN], each[mode]) for each in rounds]
+    pairs = [(each[plain], each[mode]) for each in rounds]
     plain_ms, own_ms = map(fmean, zip(*pairs, strict=True))
     ratio = own_ms / plain_ms
-    return ratio, T_95 * stdev(own - ratio * plain for plain, own in pairs) / plain_ms / sqrt(len(pairs))
+    return ratio, T_95 * stdev(own - ratio * other for other, own in pairs) / plain_ms / sqrt(len(pairs))
 
 
 def measure(*, quick: bool) -> list[Case | Target]:

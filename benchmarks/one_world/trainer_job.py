@@ -64,9 +64,12 @@ class TrainerJob:
         launcher = *LAUNCHERS[self.mode], *options, f"--log-dir=logs-{self._launches}"
         return [sys.executable, "-m", *launcher, str(WORKER), str(self._save_steps)]
 
+    def command_on_one_node(self) -> list[str]:
+        return self.command(*ON_ONE_NODE[self.mode])
+
     def launch(self) -> None:
         self._launches += 1
-        command = self.command(*ON_ONE_NODE[self.mode])
+        command = self.command_on_one_node()
         variables = base_environment() | VARIABLES | {"TMPDIR": str(self.directory)}
         with (self.directory / "console.log").open("ab") as log:
             launcher = subprocess.Popen(command, cwd=self.directory, env=variables, stdout=log, stderr=log)
@@ -148,7 +151,9 @@ class TrainerJob:
 
 
 @contextmanager
-def training(mode: str, save_steps: int = 0, kind: type[TrainerJob] = TrainerJob) -> Iterator[TrainerJob]:
+def training(
+    mode: str, save_steps: int = 0, kind: Callable[[Path, str, int], TrainerJob] = TrainerJob
+) -> Iterator[TrainerJob]:
     with (
         TemporaryDirectory(prefix="one-world-", ignore_cleanup_errors=True) as directory,
         closing(kind(Path(directory), mode, save_steps)) as job,

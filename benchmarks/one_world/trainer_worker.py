@@ -5,54 +5,21 @@ With a positive SAVE_STEPS, it saves and resumes the Trainer's own checkpoints. 
 
 from __future__ import annotations
 
-import fcntl
-import json
-import os
-import signal
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
+from benchmarks.one_world.orders import begin_step
+
 VOCABULARY, TOKENS, BATCH = 4096, 128, 4
-RANK = int(os.environ.get("RANK", "0")) + int(os.environ.get("REPLICA_GROUP_ID", "0"))
-"""The rank within the whole job. A replica has only one."""
-VICTIM = 1
 
 
 class Control(TrainerCallback):  # type: ignore[misc]
-    """Records when each step begins, and carries out the benchmark's orders for it."""
-
-    def __init__(self) -> None:
-        self._paused_s = 0.0
-
     def on_step_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
-        step = state.global_step
-        with open("journal.jsonl", "a", encoding="utf-8") as file:
-            print(json.dumps([step, RANK, time.monotonic()]), file=file)
-        paused_at = time.perf_counter()
-        while os.path.exists(f"pause-{step}"):
-            # A pause must not count as training time, of which snapshots may take a share.
-            time.monotonic = lambda: time.clock_gettime(time.CLOCK_MONOTONIC) - self._paused_s
-            time.sleep(0.002)
-        self._paused_s += time.perf_counter() - paused_at
-        if RANK == VICTIM and (order := Path(f"fault-{step}")).exists():
-            fail(order.rename(f"injected-{step}"))
-
-
-def fail(order: Path) -> None:
-    fault = order.read_text(encoding="utf-8")
-    if fault == "exception":
-        raise RuntimeError("injected fault")
-    if fault == "hang":
-        # One blocking call, because the launcher does not restart a loop that still looks busy.
-        with order.open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH)
-    else:
-        os.kill(os.getpid(), {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}[fault])
+        begin_step(state.global_step)
 
 
 def main() -> None:

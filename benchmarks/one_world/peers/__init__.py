@@ -1,0 +1,1 @@
+"""Compares one world with torchrun, NVRx and DLRover. ``make bench`` installs the last two."""
