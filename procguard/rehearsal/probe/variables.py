@@ -60,7 +60,8 @@ class StateReader:
     def _variables(self) -> Iterator[Variable]:
         covered: set[int] = set()
         tensors = 0
-        for variable in itertools.chain(script_variables(DEPTH_MAX, VARIABLES_MAX), self._used_by_class()):
+        found = script_variables(DEPTH_MAX, VARIABLES_MAX, into_generators=True)
+        for variable in itertools.chain(found, self._used_by_class()):
             value = variable.value
             if id(value) in covered:
                 continue

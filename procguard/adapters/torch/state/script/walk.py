@@ -39,11 +39,12 @@ class Variable(NamedTuple):
 
 
 def script_variables(
-    depth_max: int, count_max: int, skipped: Container[str | None] = ()
+    depth_max: int, count_max: int, skipped: Container[str | None] = (), *, into_generators: bool = False
 ) -> Iterator[Variable]:
     """Yield the variables of the script's running functions, and then what they hold, nearest first.
 
-    The objects of the packages in ``skipped`` are not searched.
+    The objects of the packages in ``skipped`` are not searched. ``into_generators`` adds the variables of the
+    script's suspended generators.
     """
     pending = deque(_roots())
     count = len(pending)
@@ -58,7 +59,8 @@ def script_variables(
             continue
         seen.add(id(value))
         yield variable
-        if variable.depth < depth_max and count < count_max:
+        is_searched = into_generators or type(value) is not GeneratorType
+        if is_searched and variable.depth < depth_max and count < count_max:
             members = list(islice(_members(variable, skipped), count_max - count))
             count += len(members)
             pending += members
