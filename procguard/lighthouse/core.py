@@ -111,6 +111,7 @@ class Core:
             options.settings, self.members, self._leases, self._ids, self.timers, self._outbox
         )
         self._leases.should_postpone_eviction = self.rendezvous.silent_nodes.should_postpone_eviction
+        self._leases.is_subscribed = self._joins.is_subscribed
         launchers = Launchers(options.settings.join_timeout_s, self.members, self._ids, self._outbox)
         self.node_list = NodeList(options, launches, self.rendezvous.runs, self._ids, self._outbox, now)
         self._accounts = Accounts(options, self.members.jobs, self.rendezvous.runs, self._outbox)
@@ -345,6 +346,8 @@ class Core:
             self.members.mark_changed(subject.job_id)
         elif timer is Timer.RECONNECT:
             self._joins.expire(subject, now)
+        elif timer is Timer.RESUBSCRIBE:
+            self._leases.check_subscription(subject, now)
         elif timer is Timer.SETTLE:
             self.members.changed_jobs.update(dict.fromkeys(self.members.jobs))
         else:

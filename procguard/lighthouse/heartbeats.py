@@ -39,6 +39,8 @@ SIMULTANEOUS_INTERVALS = 2
 LATE_FRACTION = 0.5
 """A heartbeat is late if it follows a silence of this share of the heartbeat timeout."""
 EVICTION_RECHECK_S = 1.0
+UNSUBSCRIBED_INTERVALS = 3
+"""The silence after which an unsubscribed rank is suspect again. Every second heartbeat can still arrive."""
 
 
 class Leases:
@@ -52,6 +54,8 @@ class Leases:
         self._outbox = outbox
         self.should_postpone_eviction: Callable[[Slot, float], bool] = lambda slot, now: False
         """Set by ``Core``. It lets a rendezvous keep a silent node, which may have the only state."""
+        self.is_subscribed: Callable[[bytes], bool] = lambda topic: True
+        """Set by ``Core``. Returns whether a listener is subscribed to a topic."""
 
     def grant(self, slot: Slot, now: float) -> None:
         """Start or restart the lease of a rank that has joined or reconnected."""
@@ -117,6 +121,7 @@ class Leases:
         slot = self._members.by_topic.get(topic)
         if slot is None or not slot.member.live:
             return
+        slot.was_disconnected = True
         if not slot.suspect:
             slot.suspect = True
             self._timers.start(
@@ -124,6 +129,21 @@ class Leases:
             )
         slot.member.transition(Trigger.CONNECTION_LOST, now)
         self._members.mark_changed(slot.member.job_id)
+
+    def check_subscription(self, slot: Slot, now: float) -> None:
+        """Suspect a rank again if it has gone silent without renewing its subscription.
+
+        A listener has two connections. Its last message on one can arrive after the other has closed, so the
+        message that ended the suspicion may have come from a process that has exited.
+        """
+        slot.was_disconnected = not self.is_subscribed(slot.topic)
+        if slot.suspect or not slot.was_disconnected:
+            return
+        silence_s = UNSUBSCRIBED_INTERVALS * self._settings.heartbeat_interval_s
+        if now >= slot.heartbeat_at + silence_s:
+            self.connection_lost(slot.topic, now)
+        else:
+            self._timers.start(Timer.RESUBSCRIBE, slot, now, silence_s)
 
     def expire(self, timer: Timer, slot: Slot, now: float) -> None:
         """Handle an expired timer. Evict the rank's member, unless the eviction must be postponed."""
@@ -270,6 +290,9 @@ class Leases:
             slot.suspect = False
             self._timers.stop(Timer.GRACE, slot)
             self._start_lease(slot, now)
+            if slot.was_disconnected:
+                silence_s = UNSUBSCRIBED_INTERVALS * self._settings.heartbeat_interval_s
+                self._timers.start(Timer.RESUBSCRIBE, slot, now, silence_s)
         if any(other.suspect for other in member.slots.values()) or self._timers.is_running(
             Timer.RECONNECT, member
         ):

@@ -263,6 +263,9 @@ class JoinRequests:
         welcome = Welcome(self._ids.epoch, member.incarnation, options.notice_port, seq, options.settings)
         self._outbox.send(peer, welcome)
 
+    def is_subscribed(self, topic: bytes) -> bool:
+        return topic in self._subscribed_topics
+
     def subscribed(self, topic: bytes) -> None:
         self._subscribed_topics[topic] = None
         drop_oldest(self._subscribed_topics, TOPICS_MAX)

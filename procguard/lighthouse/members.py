@@ -148,6 +148,8 @@ class Slot:
     previous_listeners: deque[ListenerInfo] = field(default_factory=lambda: deque(maxlen=LISTENERS_KEPT_MAX))
     """Replaced listeners. Hellos can arrive out of order, so one of them may really be the current one."""
     suspect: bool = False
+    was_disconnected: bool = False
+    """Whether the listener's subscription has ended, and is not known to have been renewed."""
     min_timeout_s: float = 0.0
     """A lower bound for this rank's heartbeat timeout."""
     min_grace_s: float = 0.0

@@ -32,6 +32,8 @@ class Timer(IntEnum):
     """Waits for a rank's next heartbeat."""
     GRACE = auto()
     """Waits for a rank's disconnected monitor process to reconnect."""
+    RESUBSCRIBE = auto()
+    """Checks a rank that has sent a message since it was disconnected, but has not subscribed again."""
     STOPPED = auto()
     """Waits for a rank that was suspended with SIGSTOP to continue."""
     STALLED = auto()
@@ -64,7 +66,7 @@ class Timer(IntEnum):
 
 
 _MEMBER_TIMERS = (Timer.RECONNECT, Timer.REQUEST)
-_SLOT_TIMERS = (Timer.GRACE, Timer.STOPPED, Timer.STALLED)
+_SLOT_TIMERS = (Timer.GRACE, Timer.RESUBSCRIBE, Timer.STOPPED, Timer.STALLED)
 _RECONNECT_TIMERS = frozenset(
     {Timer.RECONNECT, Timer.RESTORED_QUORUM, Timer.NODES_RECONNECT, Timer.MISSING_NODES, Timer.SETTLE}
 )

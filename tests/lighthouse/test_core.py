@@ -237,6 +237,33 @@ class TestListener:
         scenario.advance(2.0)
         assert scenario.state("a") is ALIVE
 
+    @pytest.mark.parametrize("last_message", ["heartbeat", "hello", "hello of a new listener"])
+    def test_a_last_message_that_arrives_after_the_disconnect_does_not_defer_to_the_heartbeat_timeout(
+        self, last_message
+    ) -> None:
+        scenario = Scenario()
+        a = scenario.join("a")
+        scenario.cut("a")
+        if last_message == "hello of a new listener":
+            a.topic = b"\0new listener"
+        message = a.heartbeat() if last_message == "heartbeat" else a.hello(claim=True, topic=True)
+        scenario.send(a.listener_peer, message)
+        scenario.advance(0.59)
+        scenario.expect_no_notice()
+        scenario.advance(0.02)
+        scenario.expect_notice("a", CauseKind.CONNECTION_LOST)
+
+    def test_a_member_that_has_subscribed_again_has_its_whole_heartbeat_timeout(self) -> None:
+        scenario = Scenario()
+        scenario.join("a")
+        scenario.cut("a")
+        scenario.reconnect("a")
+        scenario.silence("a")
+        scenario.advance(0.99)
+        assert scenario.state("a") is ALIVE
+        scenario.advance(0.02)
+        scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
+
     def test_a_second_disconnect_does_not_extend_the_grace_period(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
