@@ -77,7 +77,8 @@ class Buffer:
         for key, chunk in places.items():
             if key not in self.views:
                 view = self._whole[chunk.start : chunk.start + chunk.length].view(getattr(torch, chunk.dtype))
-                self.views[key] = view.view(chunk.sizes)
+                # ``data`` shares the memory, but drops the intermediate tensors that a view keeps alive.
+                self.views[key] = view.view(chunk.sizes).data
         self.chunks = chunks
         self._places = places
 

@@ -20,7 +20,8 @@ import math
 from bisect import bisect_right
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from itertools import compress, count, islice
+from functools import cache
+from itertools import compress, count, islice, tee
 from operator import attrgetter, ne
 from typing import Any, NamedTuple
 
@@ -42,6 +43,7 @@ EXACT_INTEGER_MAX = 2**53
 LONG_ITEMS = 16
 PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
 _metadata_of = attrgetter("shape", "dtype", "layout", "device")
+_Metadata = tuple[torch.Size, torch.dtype, torch.layout, torch.device]
 
 
 class ShardSpec(NamedTuple):
@@ -144,6 +146,8 @@ class Capturer:
         self._shardings: dict[Any, _Sharding] = {}
         self._last = _Description(_Signature((), None, {}), [], [], [], frozenset(), [], {}, {})
         self._devices: Devices | None = None
+        self._kinds: dict[_Metadata, _Metadata] = {}
+        """The distinct metadata of the last capture. Equal tuples are shared, and so compare by identity."""
 
     def capture(self, state: dict[str, Any]) -> Capture:
         """Split ``state``. Raises ``UnsupportedState`` if it contains a value that cannot be saved."""
@@ -153,16 +157,19 @@ class Capturer:
         if not {*map(type, tensors)} <= {*PLAIN_TENSOR_TYPES}:
             data, specs = zip(*map(_local_data, tensors, paths), strict=True)
         # A state has thousands of tensors and rarely changes its form, so compare them all at once.
-        metadata = list(map(_metadata_of, data))
-        for path, local_data, (_, _, layout, _) in zip(paths, data, metadata, strict=True):
-            if layout is not torch.strided:
-                _dense(local_data, path)  # raises, because it has no address
+        kinds = dict(self._kinds)
+        metadata = list(map(kinds.setdefault, *tee(map(_metadata_of, data))))
+        if any(layout is not torch.strided for _, _, layout, _ in kinds):
+            for path, local_data in zip(paths, data, strict=True):
+                _dense(local_data, path)  # raises for a tensor that has no address
         parameters = self._model.parameters
         frozen = [name for name, parameter in parameters.items() if not parameter.requires_grad]
         signature = _Signature((paths, metadata, specs), (len(parameters), frozen), _aliases(data))
         if signature != self._last.signature:
             used_nodes = self._last.nodes
-            self._last = self._describe_all(signature, zip(paths, tensors, data, specs, strict=True))
+            self._kinds = dict(zip(metadata, metadata, strict=True))
+            found = zip(paths, tensors, data, specs, metadata, strict=True)
+            self._last = self._describe_all(signature, found)
             self._devices = record_devices(zip(self._last.keys, data, strict=True), parameters.values())
             first_wrong = _common_length(used_nodes, self._last.nodes)
             self._rebuild_sections(structure, state, section_starts, first_wrong)
@@ -264,7 +271,7 @@ class Capturer:
         return next(self._placeholders, None)
 
     def _describe_all(
-        self, signature: _Signature, found: Iterable[tuple[KeyPath, Any, torch.Tensor, Any]]
+        self, signature: _Signature, found: Iterable[tuple[KeyPath, Any, torch.Tensor, Any, _Metadata]]
     ) -> _Description:
         """Describe all tensors, reusing the cached entries that still apply."""
         last = self._last
@@ -272,12 +279,12 @@ class Capturer:
         kept_tensors = signature.common_tensors(last.signature)
         entries = last.entries[:kept_tensors]
         taken = set(last.keys[:kept_tensors])
-        cache = {last.paths[entry.shard.key]: entry for entry in last.entries[kept_tensors:]}
-        for path, tensor, data, spec in islice(found, kept_tensors, None):
+        cached = {last.paths[entry.shard.key]: entry for entry in last.entries[kept_tensors:]}
+        for path, tensor, data, spec, metadata in islice(found, kept_tensors, None):
             parameter = self._model.parameter_at(path)
             is_frozen = self._model.is_frozen_at(path)
-            properties = _metadata_of(data), spec, parameter is not None, is_frozen
-            entry = cache.get(path)
+            properties = metadata, spec, parameter is not None, is_frozen
+            entry = cached.get(path)
             if entry is None or entry.properties != properties or entry.shard.key in taken:
                 key = ".".join(map(str, path))
                 while key in taken:  # different paths can give one key: {"a.b": x, "a": {"b": y}}
@@ -407,6 +414,7 @@ def offsets_of(tensor: Any) -> tuple[int, ...]:
     return tuple(map(int, tensor.__create_chunk_list__()[0].offsets))
 
 
+@cache
 def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 

@@ -150,7 +150,8 @@ def _are_many_and_plain(tensors: list[torch.Tensor]) -> bool:
 def _without_small_finite(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
     """Drop the small tensors if their common norm is finite. For those, a call costs more than its work."""
     small = [tensor for tensor in tensors if tensor.numel() <= SMALL_NUMEL]
-    if len(small) >= BATCHED_TENSORS_MIN and torch.nn.utils.get_total_norm(small).isfinite():
+    # By default, PyTorch does not use its batched kernel for an ``nn.Parameter``.
+    if len(small) >= BATCHED_TENSORS_MIN and torch.nn.utils.get_total_norm(small, foreach=True).isfinite():
         return [tensor for tensor in tensors if tensor.numel() > SMALL_NUMEL]
     return tensors
 

@@ -41,26 +41,32 @@ class KnownScalars:
     def __init__(self, nodes: list[Node], changed: Mapping[str, set[str]]) -> None:
         starts = range(0, len(nodes), BLOCK_OBJECTS)
         self._blocks = [_Block(nodes[start : start + BLOCK_OBJECTS], changed) for start in starts]
+        self._joined: tuple[dict[str, dict[str, Any]], set[str]] = ({}, set())
 
     def read(self) -> tuple[dict[str, dict[str, Any]], set[str]]:
         """Return the scalars of the covered objects by path, and the paths of all covered objects.
 
-        Several results can share an object's dictionary, so it must not be changed.
+        Several results can share their containers, which must not be changed.
         """
+        outdated = [block for block in self._blocks if not block.is_current()]
+        if not outdated:
+            return self._joined
+        for block in outdated:
+            block.record()
         scalars: dict[str, dict[str, Any]] = {}
         covered = set[str]()
         for block in self._blocks:
-            if not block.is_current():
-                block.record()
             scalars |= block.scalars
             covered |= block.covered
-        return scalars, covered
+        self._joined = scalars, covered
+        return self._joined
 
     def release_replaced(self) -> None:
         """Stop keeping alive what the script has replaced, for a loader that is no longer read."""
         for block in self._blocks:
             if not block.is_current():
                 block.clear()
+                self._joined = {}, set()
 
 
 class _Block:
