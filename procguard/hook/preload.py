@@ -63,6 +63,8 @@ NATIVE_PREFIXES = (
 )
 NATIVE_READERS = ("torch", "numpy")
 """The C code of these packages reads environment variables with ``NATIVE_PREFIXES`` when it is loaded."""
+CONVERSIONS = "transformers.conversion_mapping"
+"""On its first use, this module builds a table from constants, which compiles a thousand patterns."""
 VIRTUAL_FILES = ("/proc/", "/sys/", "/dev/")
 
 
@@ -146,6 +148,7 @@ class Preloader:
             for name, _, index in plan["modules"]:
                 if name not in sys.modules:
                     self._import(name, plan["changes"][index])
+            self._build_conversions()
         self._check_imported(plan)
         self._searches.after_imports()
         for file in {*map(file_of, list(sys.modules)), *self._opened} - {""} - self.versions.keys():
@@ -205,6 +208,16 @@ class Preloader:
             *own_path,
             *(entry for entry in sys.path[len(prepended) :] if entry not in path),
         ]
+
+    def _build_conversions(self) -> None:
+        """Spare each worker that work. It is observed like a part of the module's import."""
+        self._record_new_resources()
+        self._importing.append(CONVERSIONS)
+        with suppress(Exception):  # without this module or function, there is nothing to spare
+            sys.modules[CONVERSIONS].get_checkpoint_conversion_mapping("")
+        self._check_side_effects()
+        self._record_new_resources()
+        self._importing.pop()
 
     def _propagate_unsafe(self) -> dict[str, str]:
         unsafe = dict(self._unsafe)

@@ -80,6 +80,31 @@ def test_the_standby_notices_blocked_packages_stored_pids_and_files_that_imports
     assert str(tmp_path / "setting") in versions
 
 
+@pytest.mark.parametrize(
+    ("body", "is_safe"),
+    [
+        ("open('built', 'w').close()", True),
+        ("open('built', 'w').close(); raise KeyError", True),
+        (
+            "open('built', 'w').close(); Thread(target=Event().wait, daemon=True).start()",
+            False,
+        ),
+    ],
+)
+def test_the_standby_builds_the_conversion_table_of_transformers_like_an_import(tmp_path, body, is_safe):
+    name = "transformers.conversion_mapping"
+    plan_for(tmp_path, "")
+    (package := tmp_path / "site-packages/transformers").mkdir()
+    (package / "__init__.py").touch()
+    source = f"from threading import Event, Thread\ndef get_checkpoint_conversion_mapping(model_type): {body}"
+    (package / "conversion_mapping.py").write_text(source)
+    plan = Plan(["python", "train.py"], ["transformers"])
+    plan.add([python(tmp_path, WORKER.format(f"import {name}"))], [{}])
+    unsafe, _ = python(tmp_path, STANDBY, json.dumps(plan.request()))
+    assert (tmp_path / "built").exists()
+    assert (name not in unsafe) == is_safe
+
+
 def test_a_warm_node_still_publishes_all_modules_but_no_unread_variable(tmp_path):
     plan = plan_for(tmp_path, "os.environ.update(TOKEN='secret', CACHE='needed')")
     plan.add([{"modules": [], "own": [], "changes": [{}]}], [{}])

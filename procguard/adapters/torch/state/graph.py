@@ -45,6 +45,7 @@ ADDRESSES_FROM = 1 << 32
 LIBRARY_DEPTH_MAX = 6
 """How many objects of libraries may follow each other on a path. Submodules do not count."""
 
+_LEAVES = frozenset({*SCALARS, torch.Tensor})
 _OWN_OR_STANDARD = frozenset({None, *sys.stdlib_module_names})
 _REPORTING_LIBRARIES = frozenset(["procguard", "tensorboardX", "wandb", "mlflow", "evaluate"])
 _PREPROCESSORS = frozenset(
@@ -198,9 +199,19 @@ class ObjectGraph:
         elif isinstance(value, (dict, list, tuple, deque)) and len(value) <= limit and nesting < NESTING_MAX:
             items = list(value.items() if isinstance(value, dict) else enumerate(value))
             for index, (key, item) in enumerate(items):
+                if _holds_no_object(item):
+                    continue
                 # Other keys may be or print an address, which differs in the next process.
                 name = key if type(key) is str or (type(key) is int and key < ADDRESSES_FROM) else index
                 yield from self._objects_in(f"{path}.{name}", item, limit, nesting + 1)
+
+
+def _holds_no_object(value: Any) -> bool:
+    """Return True for a scalar, a tensor or a container of them, such as each of a list's many samples."""
+    kind = type(value)
+    if kind in (dict, list, tuple) and len(value) <= DATA_ITEMS_MAX:
+        return _LEAVES.issuperset(map(type, value.values() if kind is dict else value))
+    return kind in _LEAVES
 
 
 def join(path: str, key: str) -> str:
