@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import filterfalse, repeat
 from operator import attrgetter
@@ -31,7 +32,14 @@ import torch
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.state import attribute_loading, objects, rng, transforms
-from procguard.adapters.torch.state.graph import ITEMS_MAX, Node, ObjectGraph, is_defined_by_script, join
+from procguard.adapters.torch.state.graph import (
+    DATA_ITEMS_MAX,
+    ITEMS_MAX,
+    Node,
+    ObjectGraph,
+    is_defined_by_script,
+    join,
+)
 from procguard.adapters.torch.state.object_values import (
     REMOVED,
     ObjectDecoder,
@@ -51,7 +59,7 @@ from procguard.adapters.torch.state.signatures import (
     tensor_signature,
 )
 from procguard.adapters.torch.state.values import SCALARS, TYPE_KEY, tag_of
-from procguard.containment.error_log import record_skipped_value
+from procguard.containment.error_log import record_skipped_value, skipping_unusual_values
 
 ROOTS = attribute_loading.ROOTS
 TRIMMED_MAX = 4
@@ -110,6 +118,8 @@ class _Watch:
     """A member that has changed once is saved from then on, and is no longer compared."""
     transforms: set[str] = field(default_factory=set)
     """The members of a dataset that were transforms when training began."""
+    parts: set[str] = field(default_factory=set)
+    """Those that were other watched objects, such as its settings. A lazily opened reader begins as None."""
 
     def only_mode(self) -> dict[str, bool] | None:
         """Return the members to save if only ``train()`` or ``eval()`` has changed them."""
@@ -125,6 +135,12 @@ class _Watch:
     def has_initial_samples(self, key: str, value: Any) -> bool:
         """Return True if a dataset's member is a long list of scalars, such as paths, and is unchanged."""
         return self.node.is_data and is_same_long_list(value, self.initial.get(key))
+
+    def began_as_numbers(self, key: str) -> bool:
+        """Return whether a dataset's member was a long list of numbers, such as weights, and so no cache."""
+        signed = self.initial.get(key)
+        is_list = type(signed) is tuple and signed[0] is list and len(signed[1]) > DATA_ITEMS_MAX
+        return is_list and type(signed[1][0]) in (int, float)
 
     def is_original(self, key: str, value: Any) -> bool:
         """Return False if training has assigned another object. A scalar has no identity to keep."""
@@ -181,6 +197,8 @@ class Attributes:
         self._settled = SettledModules(self.graph)
         self._homes: dict[int, Place] = {}
         """The first owner and key of each container and tensor when training began, by its ID."""
+        self._shared = set[int]()
+        """The IDs of those that had several owners or keys."""
         for watch, owner, members in self._members():
             self._record_initial_values(watch, owner, members)
         for owner, key in always:
@@ -199,11 +217,15 @@ class Attributes:
         watch.declares = not self.graph.is_saved_by_caller(owner) and bool(objects.declaration_of(owner))
         for key, value in members.items():
             if owner is not None and _is_mutable(value) and not key.startswith(objects.TENSOR):
-                self._homes.setdefault(id(value), Place(watch.node.path, key))
+                place = Place(watch.node.path, key)
+                if self._homes.setdefault(id(value), place) != place:
+                    self._shared.add(id(value))
             watch.initial[key] = self._signature(watch.node, key, value)
             watch.identities[key] = id(value)
             if watch.node.is_data and transforms.holds_transform(value):
                 watch.transforms.add(key)
+            elif watch.node.is_data and self.graph.path_of(value) in self.graph.nodes:
+                watch.parts.add(key)
             if type(value) in SCALARS:
                 watch.scalars[key] = value
             elif _is_too_large(watch.initial[key]) and is_defined_by_script(owner, key):
@@ -357,7 +379,7 @@ class Attributes:
         if watch.has_initial_samples(key, value):
             if type(value[0]) not in (int, float):  # the encoder packs numbers
                 return watch.initial[key][1].copy()
-        elif watch.node.is_data and self._is_left_to_dataset(watch.node, key, value):
+        elif watch.node.is_data and self._is_left_to_dataset(watch, key, value):
             return omitted(value)
         encoder.is_in_dataset = watch.node.is_data
         try:
@@ -417,7 +439,7 @@ class Attributes:
             for path, state_dict in record["declared"].items()
             if path in record["members"] and attribute_loading.has_only_scalars(state_dict)
         }
-        decoder = ObjectDecoder(self.graph, rebuilds_caches=self._rebuilds_caches)
+        decoder = ObjectDecoder(self.graph, rebuilds_caches=self._rebuilds_caches, shared=self._shared)
         attribute_loading.load_members(
             decoder, self.graph, self._owner_at, record["members"], record["replaced"]
         )
@@ -511,14 +533,23 @@ class Attributes:
             self._trimmed.append(_Trimmed(record, changes, part))
         return part
 
-    def _is_left_to_dataset(self, node: Node, key: str, value: Any) -> bool:
+    def _is_left_to_dataset(self, watch: _Watch, key: str, value: Any) -> bool:
         """Return whether a dataset's member looks like a cache, or a file that it opens on first use."""
         if rng.is_generator(value):
             return False
         is_new_object = not objects.is_value(value) and self.graph.path_of(value) is None
         if is_new_object and not (type(value) is FunctionType or transforms.can_save(value, self.graph)):
-            return True
-        return _is_too_large(self._signature(node, key, value))
+            return not (key in watch.parts and self._is_small_and_complete(value))
+        if watch.began_as_numbers(key) and type(value) is list and len(value) <= ITEMS_MAX:
+            return not all(map(_is_number, value))
+        return _is_too_large(self._signature(watch.node, key, value))
+
+    def _is_small_and_complete(self, value: Any) -> bool:
+        """Return whether an object holds neither samples nor anything that cannot be saved."""
+        with skipping_unusual_values(), suppress(TooLarge):
+            signature(objects.members_of(value), self.graph, is_data=True)
+            return not has_omission(ObjectEncoder(self.graph).encode(value))
+        return False
 
     def unsaved_data(self, record: AttributesRecord) -> list[str]:
         """Return the paths of the changed transforms and lists of samples that ``record`` lacks.
@@ -535,7 +566,10 @@ class Attributes:
                 is_transform = key in watch.transforms or type(value) is FunctionType
                 was_large = _is_too_large(watch.initial.get(key))
                 are_samples = was_large and type(value) is list and watch.is_original(key, value)
-                if (is_transform or are_samples) and has_omission(saved):
+                are_numbers = (
+                    watch.began_as_numbers(key) and type(value) is list and all(map(_is_number, value))
+                )
+                if (is_transform or are_samples or are_numbers) and has_omission(saved):
                     paths.append(join(path, key))
         return paths
 
@@ -552,6 +586,10 @@ def _may_differ_after_restart(watch: _Watch, key: str, saved: Any) -> bool:
 
 def _holds_samples(value: Any) -> bool:
     return isinstance(value, torch.Tensor) or type(value) in (list, tuple)
+
+
+def _is_number(value: Any) -> bool:
+    return type(value) in SCALARS or getattr(value, "ndim", None) == 0
 
 
 def _is_mutable(value: Any) -> bool:

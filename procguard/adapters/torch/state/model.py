@@ -33,6 +33,7 @@ from procguard.adapters.torch.model.optimizer_memory import is_paged
 from procguard.adapters.torch.model.optimizer_state import is_stock, load_optimizer_state, optimizers_in
 from procguard.adapters.torch.model.parallelism import ddp_modules
 from procguard.adapters.torch.model.parameter_groups import parameters_of, restore_groups
+from procguard.adapters.torch.model.ties import RETIED_KEY, Ties, retie
 from procguard.adapters.torch.state import subclasses
 from procguard.adapters.torch.state.buffers import RESHAPED_KEY, BufferShapes
 from procguard.adapters.torch.state.pruning import prune_like
@@ -107,6 +108,7 @@ class ModelState:
         self._buffers = BufferShapes(model, self._canonical_fqn, self._tree.buffers())
         self._initial_shapes = _shapes(self._tree.parameters)
         self._dtypes = DtypeChanges(self._tree.parameters | self._tree.buffers())
+        self._ties = Ties(self._tree.parameters | self._tree.buffers())
         self.loaded_in_place: set[KeyPath] = set()
         """The entries whose live tensors a resume overwrites, like the parameters. ``JobState`` sets them."""
         self.copied_on_load: set[KeyPath] = set()
@@ -141,9 +143,11 @@ class ModelState:
         kind = type(getattr(self.optimizer, "optimizer", self.optimizer)).__name__
         counts = self._group_counts()
         added = self._added_parameter_names(names, counts)
-        optional = {
-            RESHAPED_KEY: self._buffers.changed(weights, self._tree.buffers()),
+        buffers = self._tree.buffers()
+        optional: dict[str, list[Any]] = {
+            RESHAPED_KEY: self._buffers.changed(weights, buffers),
             CONVERTED_KEY: self._dtypes.names,
+            RETIED_KEY: self._ties.changed(self.parameters | buffers),
         }
         return {key: value for key, value in optional.items() if value} | {
             "model": weights,
@@ -153,12 +157,15 @@ class ModelState:
             GROUP_COUNTS_KEY: counts,
         }
 
-    def changes_in(self, state_dict: dict[str, Any]) -> dict[str, list[str]]:
-        """Name the tensors that training has reshaped or converted, for a peer's ``load_from_peer``."""
+    def changes_in(self, state_dict: dict[str, Any]) -> dict[str, list[Any]]:
+        """Name the tensors that training has reshaped, converted or retied, for ``load_from_peer``."""
         weights = {self._canonical_fqn(key): value for key, value in state_dict.items()}
-        changes = {
-            RESHAPED_KEY: self._buffers.changed(weights, self.buffers()),
+        tree = self._tree if self._tree.is_current() else ModuleTree(self.model, self._canonical_fqn)
+        buffers = self.buffers()
+        changes: dict[str, list[Any]] = {
+            RESHAPED_KEY: self._buffers.changed(weights, buffers),
             CONVERTED_KEY: self._dtypes.converted_in(weights),
+            RETIED_KEY: self._ties.changed(tree.parameters | buffers),
         }
         return {key: names for key, names in changes.items() if names}
 
@@ -275,9 +282,14 @@ class ModelState:
     # --- resuming -------------------------------------------------------------------------------------
 
     def materialize(
-        self, saved: dict[str, Any], reshaped: Iterable[str] = (), converted: Iterable[str] = ()
+        self,
+        saved: dict[str, Any],
+        reshaped: Iterable[str] = (),
+        converted: Iterable[str] = (),
+        retied: Iterable[Any] = (),
     ) -> None:
         """Give the model the structure and the dtypes that training had given it when it was ``saved``."""
+        retie(self.model, list(retied), self._canonical_fqn)
         prune_like(self.model, saved, self._canonical_fqn)
         live = {self._canonical_fqn(key): value for key, value in self._model_state_dict().items()}
         for name, value in live.items():
@@ -287,14 +299,16 @@ class ModelState:
         self._buffers.reshape(reshaped, saved)
         self._buffer_names = set(self.buffers())
 
-    def load_from_peer(self, state_dict: dict[str, Any], changes: dict[str, list[str]]) -> None:
+    def load_from_peer(self, state_dict: dict[str, Any], changes: dict[str, list[Any]]) -> None:
         """Load a peer's state dict as a resume would. This also undoes the changes that the peer lacks."""
         weights = {self._canonical_fqn(key): value for key, value in state_dict.items()}
         own = self.changes_in(self._model_state_dict())
         reshaped, converted = (
             sorted({*own.get(key, ()), *changes.get(key, ())}) for key in (RESHAPED_KEY, CONVERTED_KEY)
         )
-        self.materialize({name: _placeholder(value) for name, value in weights.items()}, reshaped, converted)
+        placeholders = {name: _placeholder(value) for name, value in weights.items()}
+        retied = changes.get(RETIED_KEY, [])
+        self.materialize(placeholders, reshaped, converted, retied)
         live = set(map(self._canonical_fqn, self._model_state_dict()))
         if name := min(live ^ weights.keys(), default=None):
             raise UsageError(f"only {'this model' if name in live else 'the peer'} has {name!r}")

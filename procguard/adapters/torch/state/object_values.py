@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import copy
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import cached_property
 from types import FunctionType, SimpleNamespace
 from typing import Any
@@ -214,13 +214,17 @@ class ObjectDecoder(Decoder):
         rebuilds_caches: whether the script may count on a restart to rebuild its caches. If a member of an
             object is lost, all of its scalars are then left alone, not only its flags. They may describe
             that member, as the length of a cache does.
+        shared: the IDs of the live values that several attributes hold.
 
     Attributes:
         lost: the paths of the values that could not be restored.
     """
 
-    def __init__(self, graph: ObjectGraph, *, rebuilds_caches: bool = False) -> None:
+    def __init__(
+        self, graph: ObjectGraph, *, rebuilds_caches: bool = False, shared: Collection[int] = ()
+    ) -> None:
         super().__init__()
+        self._shared = shared
         self._rebuilds_caches = rebuilds_caches
         self.lost: list[str] = []
         self._graph = graph
@@ -325,6 +329,8 @@ class ObjectDecoder(Decoder):
             saved = logs.unpack(saved)
         if tag_of(saved) == "rng" and self._is_declared:
             live = None  # ``load_state_dict`` may compare it with its own
+        if tag_of(saved) == "rng" and not self._in_place and id(live) in self._shared:
+            live = None  # training has replaced it only here, and the other attributes keep it
         value = super().decode(saved, live)
         # ``decode_instance`` has already chosen between ``live`` and another object for these tags.
         if tag_of(saved) in ("reference", "same", "object", "omitted", "container", "unchanged"):

@@ -127,6 +127,55 @@ def test_a_dtype_that_training_has_changed_survives_several_resumes(tmp_path, co
     torch.testing.assert_close(resumed, train_with_conversion(None, 8, convert), rtol=0, atol=0)
 
 
+def train_with_ties(path, steps, change):
+    torch.manual_seed(0)
+    model = nn.ModuleDict({name: nn.Linear(2, 2) for name in "abc"})
+    model.b.weight = model.a.weight
+    shared = torch.ones(2)
+    for name, mask in zip("abc", (shared, shared, torch.ones(2)), strict=True):
+        model[name].register_buffer("mask", mask)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+    saver = path and Checkpointer(path, model, optimizer)
+    for step in range(saver.step if saver else 0, steps):
+        if step == 2:
+            change(model, optimizer)
+        optimizer.zero_grad()
+        for layer in model.values():
+            layer(layer.mask.clone()).pow(2).sum().backward()
+        optimizer.step()
+        model.a.mask.mul_(0.9)
+        if saver:
+            saver.end_step()
+    if saver:
+        saver.close()
+    return model.state_dict()
+
+
+def untie_weight(model, optimizer):
+    model.b.weight = nn.Parameter(model.a.weight.detach().clone())
+    optimizer.add_param_group({"params": [model.b.weight], "lr": 0.1})
+
+
+TIE_CHANGES = {
+    "first buffer untied": lambda model, _: setattr(model.a, "mask", model.a.mask * 2),
+    "second buffer untied with equal values": lambda model, _: setattr(model.b, "mask", model.a.mask.clone()),
+    "both buffers replaced": lambda model, _: [
+        setattr(each, "mask", each.mask * 2) for each in model.values()
+    ],
+    "buffer replaced by its view": lambda model, _: setattr(model.b, "mask", model.a.mask.detach()),
+    "buffer tied": lambda model, _: setattr(model.c, "mask", model.a.mask),
+    "buffer tied to another": lambda model, _: setattr(model.b, "mask", model.c.mask),
+    "weight untied": untie_weight,
+}
+
+
+@pytest.mark.parametrize("change", TIE_CHANGES)
+def test_a_tie_that_training_has_changed_survives_several_resumes(tmp_path, change):
+    for steps in (4, 4, 6, 8):
+        resumed = train_with_ties(tmp_path, steps, TIE_CHANGES[change])
+    torch.testing.assert_close(resumed, train_with_ties(None, 8, TIE_CHANGES[change]), rtol=0, atol=0)
+
+
 def test_a_conversion_after_the_last_step_does_not_reach_a_longer_training(tmp_path):
     train_with_conversion(tmp_path, 4, nn.Module.float, export=nn.Module.half)
     assert train_with_conversion(tmp_path, 6, nn.Module.float)["0.weight"].dtype == torch.float32

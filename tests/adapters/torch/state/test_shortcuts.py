@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import enum
 import math
+import random
 from collections import OrderedDict
 
 import pytest
@@ -65,6 +66,63 @@ def test_a_late_change_of_an_attribute_is_restored(change):
         for each in (model, restarted)
     )
     assert found == expected
+
+
+def test_a_generator_that_one_of_its_holders_has_replaced_is_separate_after_a_resume():
+    def build():
+        model = Layer()
+        model.first = model.second = random.Random(0)
+        return model, Attributes(lambda: {"model": model}, saved=[model])
+
+    (model, saving), (restarted, loading) = build(), build()
+    model.first.random()
+    model.second = random.Random(5)
+    assert not loading.load(copy.deepcopy(saving.save()))
+    for name in ("first", "second"):
+        assert getattr(restarted, name).random() == getattr(model, name).random()
+
+
+class Settings:
+    def __init__(self, content):
+        self.content = content
+
+
+class Weighted(torch.utils.data.Dataset):
+    def __init__(self, size):
+        self.settings, self.reader = Settings(1), None
+        self.weights, self.cache = [1.0] * size, [None] * size
+
+
+def resumed_dataset(change, size=300):
+    """Return the restarted dataset, and the paths of which the job warns."""
+    datasets = Weighted(size), Weighted(size)
+    saving, loading = (
+        Attributes(lambda each=each: {"dataset": each}, data=["dataset"], is_loader=True) for each in datasets
+    )
+    change(datasets[0])
+    record = copy.deepcopy(saving.save())
+    loading.load(record)
+    return datasets[1], saving.unsaved_data(record)
+
+
+@pytest.mark.parametrize("number", [np.float32(5), np.float64(5), torch.tensor(5.0)], ids=repr)
+def test_a_datasets_long_list_of_numbers_can_get_an_array_scalar_but_its_cache_is_left(number):
+    def change(dataset):
+        dataset.weights[107] = dataset.cache[107] = number
+
+    restarted, unsaved = resumed_dataset(change)
+    assert (repr(restarted.weights[107]), restarted.cache[107], unsaved) == (repr(number), None, [])
+    assert resumed_dataset(change, size=10_001)[1] == ["dataset.weights"]
+
+
+def test_a_datasets_replaced_object_is_restored_unless_it_is_a_reader_or_holds_samples():
+    def replace(content):
+        return lambda dataset: vars(dataset).update(settings=Settings(content), reader=Settings(2))
+
+    restarted, _ = resumed_dataset(replace(2))
+    assert (restarted.settings.content, restarted.reader) == (2, None)
+    for content in (iter([]), [[]] * 300):
+        assert resumed_dataset(replace(content))[0].settings.content == 1
 
 
 def test_a_write_through_data_to_a_tensor_inside_an_attribute_is_saved():

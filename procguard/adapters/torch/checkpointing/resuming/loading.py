@@ -17,6 +17,7 @@ from procguard.adapters.torch.checkpointing.resume import Resumed, report_borrow
 from procguard.adapters.torch.checkpointing.settings import SETTINGS_KEY, ScriptSettings
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.model.dtypes import CONVERTED_KEY
+from procguard.adapters.torch.model.ties import RETIED_KEY
 from procguard.adapters.torch.state.buffers import RESHAPED_KEY
 from procguard.adapters.torch.state.model import PLACED_KEY, ModelState
 from procguard.errors import UsageError
@@ -51,7 +52,8 @@ class StateLoader:
         # First repeat what training did to the model's structure: pruning, initializing lazy modules, and
         # resizing the buffers named under ``RESHAPED_KEY``. Otherwise, those would count as mismatches.
         saved = reader.skeleton
-        self.model.materialize(saved["model"], saved.get(RESHAPED_KEY, ()), saved.get(CONVERTED_KEY, ()))
+        changes = (saved.get(key, ()) for key in (RESHAPED_KEY, CONVERTED_KEY, RETIED_KEY))
+        self.model.materialize(saved["model"], *changes)
         current = self.model.read()
         part = reader.part
         # ``is_symmetric`` means that all ranks train the same model, so that any can load another's part.

@@ -1,0 +1,96 @@
+"""The parameters and buffers that training has tied or untied, as with ``b.mask = b.mask * 2``.
+
+Names are *tied* if they hold the same tensor. Loading copies each saved value into its live tensor, so tied
+names would all get the last one. A snapshot therefore lists the ties that have changed, and a resume first
+changes them again.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
+from typing import Any
+
+import torch
+from torch import nn
+
+RETIED_KEY = "retied_tensors"
+"""The checkpoint entry: a ``[source, names]`` for each tensor that other names hold than at the start.
+
+``source`` is one of ``names`` that held this tensor at the start, or empty if training has created it.
+"""
+_PLAIN_TYPES = (torch.Tensor, nn.Parameter)
+"""A subclass, such as a sharded weight, is tied by the library that owns it."""
+
+
+class Ties:
+    """Compares a model's tensors, given by their saved names, with those at the start of training."""
+
+    def __init__(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        self._initial = {name: weakref.ref(tensor) for name, tensor in tensors.items()}
+        self._initial_ties = _ties(tensors)
+
+    def changed(self, tensors: Mapping[str, torch.Tensor]) -> list[list[Any]]:
+        ties = _ties(tensors)
+        if ties == self._initial_ties:
+            return []
+        known = tensors.keys() & self._initial.keys()
+        entries: dict[int, list[Any]] = {}
+        for name in sorted(known & {*ties, *self._initial_ties}):
+            names = known.intersection(ties.get(name, [name]))
+            is_unchanged = names == known.intersection(self._initial_ties.get(name, [name]))
+            if not is_unchanged and type(tensors[name]) in _PLAIN_TYPES:
+                source = min((each for each in names if self._has_memory(each, tensors[each])), default="")
+                entries[id(tensors[name])] = [source, sorted(names)]
+        return list(entries.values())
+
+    def _has_memory(self, name: str, tensor: torch.Tensor) -> bool:
+        """Return whether ``tensor`` is the initial one of ``name``, or a view of it."""
+        initial = self._initial[name]()
+        if initial is None or initial is tensor:
+            return initial is tensor
+        is_dense = initial.layout is tensor.layout is torch.strided
+        return is_dense and initial.untyped_storage() is tensor.untyped_storage()
+
+
+def retie(model: nn.Module, entries: Sequence[Sequence[Any]], saved_name: Callable[[str], str]) -> None:
+    """Repeat the changes that ``Ties.changed`` has listed."""
+    if not entries:
+        return
+    # Below a wrapper, several modules have the same saved name. The innermost one comes last.
+    named = model.named_modules(remove_duplicate=False)
+    modules = {saved_name(f"{path}.".lstrip(".")): module for path, module in named}
+
+    def place_of(name: str) -> tuple[Any, str]:
+        key = name.rpartition(".")[2]
+        return modules.get(name.removesuffix(key)), key
+
+    # A module under two names has one place. If training has replaced it, a resume reports that instead.
+    kept = {place_of(name) for source, names in entries if source for name in names}
+    held = chain(model.named_parameters(remove_duplicate=False), model.named_buffers(remove_duplicate=False))
+    ties = _ties({saved_name(name): tensor for name, tensor in held})
+    for source, names in entries:
+        # An earlier load may have done it, and have given the new parameter to the optimizer.
+        if sorted(ties.get(names[0], names[:1])) == list(names):
+            continue
+        module, key = place_of(source or names[0])
+        tensor: Any = getattr(module, key, None)
+        if type(tensor) not in _PLAIN_TYPES:
+            continue
+        if not source:
+            copy = tensor.detach().clone()
+            tensor = nn.Parameter(copy, tensor.requires_grad) if type(tensor) is nn.Parameter else copy
+        for place in map(place_of, names):
+            if place[0] is not None and (source or place not in kept):
+                setattr(*place, tensor)
+
+
+def _ties(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[str]]:
+    """Map each tied name to all names of its tensor."""
+    if len(set(map(id, tensors.values()))) == len(tensors):
+        return {}
+    names_by_id: dict[int, list[str]] = {}
+    for name, tensor in tensors.items():
+        names_by_id.setdefault(id(tensor), []).append(name)
+    return {name: names for names in names_by_id.values() if len(names) > 1 for name in names}
