@@ -19,6 +19,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -69,21 +70,29 @@ class ImportLog:
         self._process_state = _process_state()
         self._finders = {id(finder): finder for finder in sys.meta_path}
         self.seconds: dict[str, float] = {}
-        """The time that imports have taken, by package. It lacks the time after an import's last lookup."""
-        self._looked_up_at = time.monotonic()
+        """The time that imports have taken, by package."""
+        self._counted_at = time.monotonic()
+        self._import_end: weakref.ref[Any] | None = None
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, paths: object = None, target: object = None) -> None:
         with parts.STANDBY:
-            self._count_time()
+            self._count_time(name)
             self._record(name)
 
-    def _count_time(self) -> None:
-        now = time.monotonic()
+    def _count_time(self, name: str) -> None:
         importer, _ = next(_imports_in_progress(), ("", ""))
-        if package := importer.partition(".")[0]:
-            self.seconds[package] = self.seconds.get(package, 0.0) + now - self._looked_up_at
-        self._looked_up_at = now
+        self._charge(importer)
+        # No lookup follows the script's own import, but Python frees the module's lock when that ends.
+        if not importer and (lock := _import_lock(name)) is not None:
+            self._import_end = weakref.ref(lock, lambda _: self._charge(name))
+
+    def _charge(self, module: str) -> None:
+        """Add the time since the last call to the module's package, or to none if ``module`` is empty."""
+        now = time.monotonic()
+        if package := module.partition(".")[0]:
+            self.seconds[package] = self.seconds.get(package, 0.0) + now - self._counted_at
+        self._counted_at = now
 
     def _record(self, name: str) -> None:
         if self._detect_seed() or self._raw_environment() != self._last_environment or sys.path != self._path:
@@ -243,6 +252,12 @@ def _imports_in_progress() -> Iterator[tuple[str, str]]:
         if frame.f_code.co_name == "<module>" and (name := frame.f_globals.get("__name__")) != "__main__":
             yield str(name), frame.f_code.co_filename
         frame = frame.f_back
+
+
+def _import_lock(name: str) -> object:
+    """Return the lock that Python holds while it imports this module, or None for a mere lookup."""
+    reference = getattr(sys.modules["_frozen_importlib"], "_module_locks", {}).get(name)
+    return None if reference is None else reference()
 
 
 def _is_importing_package() -> bool:

@@ -105,6 +105,24 @@ def test_the_standby_builds_the_conversion_table_of_transformers_like_an_import(
     assert (name not in unsafe) == is_safe
 
 
+def test_the_time_of_an_import_counts_to_its_end_and_the_scripts_own_time_does_not(tmp_path):
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/slow.py").write_text("import time; time.now += 5")
+    (tmp_path / "site-packages/quick.py").touch()
+    program = """
+import json, time
+from procguard.hook.import_log import ImportLog
+time.now = 0
+time.monotonic = lambda: time.now
+log = ImportLog()
+import slow
+time.now += 100
+import quick
+print(json.dumps(log.seconds))
+"""
+    assert python(tmp_path, program) == {"slow": 5, "quick": 0}
+
+
 def test_a_warm_node_still_publishes_all_modules_but_no_unread_variable(tmp_path):
     plan = plan_for(tmp_path, "os.environ.update(TOKEN='secret', CACHE='needed')")
     plan.add([{"modules": [], "own": [], "changes": [{}]}], [{}])

@@ -66,24 +66,27 @@ def retie(model: nn.Module, entries: Sequence[Sequence[Any]], saved_name: Callab
         key = name.rpartition(".")[2]
         return modules.get(name.removesuffix(key)), key
 
-    # A module under two names has one place. If training has replaced it, a resume reports that instead.
-    kept = {place_of(name) for source, names in entries if source for name in names}
-    held = chain(model.named_parameters(remove_duplicate=False), model.named_buffers(remove_duplicate=False))
-    ties = _ties({saved_name(name): tensor for name, tensor in held})
+    named_tensors = chain(
+        model.named_parameters(remove_duplicate=False), model.named_buffers(remove_duplicate=False)
+    )
+    tensors = {saved_name(name): tensor for name, tensor in named_tensors}
+    ties = _ties(tensors)
     for source, names in entries:
-        # An earlier load may have done it, and have given the new parameter to the optimizer.
-        if sorted(ties.get(names[0], names[:1])) == list(names):
-            continue
-        module, key = place_of(source or names[0])
-        tensor: Any = getattr(module, key, None)
-        if type(tensor) not in _PLAIN_TYPES:
+        tensor = tensors.get(source or names[0])
+        tied = {tied for name in names for tied in ties.get(name, [name])}
+        places = set(map(place_of, names))
+        # An earlier load may have done it, and have given a new parameter to the optimizer.
+        is_done = sorted(ties.get(names[0], names[:1])) == list(names)
+        # If the same module also has another name, training has moved or replaced the module itself.
+        is_module_shared = any(place_of(name) in places for name in tied.difference(names))
+        if tensor is None or type(tensor) not in _PLAIN_TYPES or is_done or is_module_shared:
             continue
         if not source:
             copy = tensor.detach().clone()
             tensor = nn.Parameter(copy, tensor.requires_grad) if type(tensor) is nn.Parameter else copy
-        for place in map(place_of, names):
-            if place[0] is not None and (source or place not in kept):
-                setattr(*place, tensor)
+        for module, key in places:
+            if module is not None:
+                setattr(module, key, tensor)
 
 
 def _ties(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[str]]:

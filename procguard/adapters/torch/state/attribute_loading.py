@@ -25,6 +25,8 @@ from collections.abc import Callable, Collection
 from datetime import datetime
 from typing import Any
 
+from torch import nn
+
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.graph import ObjectGraph, join
@@ -72,6 +74,21 @@ def load_members(
                 objects.assign(owner, key, value)
         except DECODING_ERRORS:
             decoder.lost.append(join(path, key))
+
+
+def move_submodules(graph: ObjectGraph, members_by_path: dict[str, dict[str, Any]]) -> None:
+    """Give each module the submodules that training has moved there, as in a swap of two layers."""
+    moves = [
+        (internals.children_of(owner), key, graph.object_at(member["path"]))
+        for path, members in members_by_path.items()
+        if isinstance(owner := graph.object_at(path), nn.Module)
+        for key, member in members.items()
+        if tag_of(member) == "reference" and key in internals.children_of(owner)
+    ]
+    # The graph holds weak references, so all were looked up before any loses its place.
+    for children, key, module in moves:
+        if isinstance(module, nn.Module):
+            children[key] = module
 
 
 def _load_items(decoder: ObjectDecoder, path: str, container: Any, saved: dict[str, Any]) -> None:

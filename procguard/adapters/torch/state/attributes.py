@@ -138,9 +138,10 @@ class _Watch:
 
     def began_as_numbers(self, key: str) -> bool:
         """Return whether a dataset's member was a long list of numbers, such as weights, and so no cache."""
-        signed = self.initial.get(key)
-        is_list = type(signed) is tuple and signed[0] is list and len(signed[1]) > DATA_ITEMS_MAX
-        return is_list and type(signed[1][0]) in (int, float)
+        signed: Any = self.initial.get(key)
+        if type(signed) is not tuple or signed[0] is not list:
+            return False
+        return len(signed[1]) > DATA_ITEMS_MAX and type(signed[1][0]) in (int, float)
 
     def is_original(self, key: str, value: Any) -> bool:
         """Return False if training has assigned another object. A scalar has no identity to keep."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 import msgspec
@@ -27,12 +28,13 @@ from torch.optim import Optimizer
 from procguard.adapters.torch.model.optimizer_state import OptimizerList
 from procguard.adapters.torch.model.parallelism import ddp_modules
 from procguard.adapters.torch.state import migration, rng
+from procguard.adapters.torch.state.attribute_loading import move_submodules
 from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord
 from procguard.adapters.torch.state.ddp import DdpState
 from procguard.adapters.torch.state.declared import declared_by, overwritable_entries
 from procguard.adapters.torch.state.description import ModelDescription
 from procguard.adapters.torch.state.engines import DeepSpeedState, Fsdp1State, engine_state, unwrapped
-from procguard.adapters.torch.state.graph import join
+from procguard.adapters.torch.state.graph import ObjectGraph, join
 from procguard.adapters.torch.state.model import ModelState
 from procguard.adapters.torch.state.objects import Declaration, library_of
 from procguard.adapters.torch.state.optimizers import LooseParameters, OtherOptimizers, divide
@@ -156,6 +158,8 @@ class JobState:
             ("parts", name) for name, part in self._parts.items() if getattr(part, "copies_tensors", False)
         }
         self._discovery = objects
+        if objects.is_restored:
+            self.model.rearrange = partial(_move_submodules, self._attributes.graph)
         self._loaded: AttributesRecord | None = None
         """The record that ``load`` has applied, which ``finish_loading`` may have to apply again."""
         self._lost: list[str] = []
@@ -370,6 +374,12 @@ class JobState:
                 "and load_state_dict()",
                 _listed(unexamined),
             )
+
+
+def _move_submodules(graph: ObjectGraph, saved: dict[str, Any]) -> None:
+    """This must precede the read of the weights, whose saved names are those after the move."""
+    if record := saved.get("parts", {}).get("attributes"):
+        move_submodules(graph, record["members"])
 
 
 def _is_in_module_or_optimizer(path: str) -> bool:

@@ -113,6 +113,8 @@ class ModelState:
         """The entries whose live tensors a resume overwrites, like the parameters. ``JobState`` sets them."""
         self.copied_on_load: set[KeyPath] = set()
         """The parts that copy each saved tensor to its device themselves. ``JobState`` sets them."""
+        self.rearrange: Callable[[dict[str, Any]], None] = lambda saved: None
+        """Moves the submodules to where they are in a saved state. ``JobState`` sets it."""
         self._buffer_names: set[str] = set()
 
     # --- saving ---------------------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from procguard.adapters.torch import Checkpointer, prepare
 from procguard.adapters.torch.checkpointing import disk_writes
 from procguard.adapters.torch.checkpointing.saving import background
 from procguard.adapters.torch.checkpointing.saving.copying import Copier
+from procguard.adapters.torch.model.ties import Ties, retie
 from procguard.adapters.torch.state.values import TYPE_KEY, from_plain, to_plain
 from procguard.client.healing.stream import encode
 from procguard.errors import CheckpointError, UsageError
@@ -174,6 +175,68 @@ def test_a_tie_that_training_has_changed_survives_several_resumes(tmp_path, chan
     for steps in (4, 4, 6, 8):
         resumed = train_with_ties(tmp_path, steps, TIE_CHANGES[change])
     torch.testing.assert_close(resumed, train_with_ties(None, 8, TIE_CHANGES[change]), rtol=0, atol=0)
+
+
+def test_layers_that_training_has_reordered_keep_their_weights_and_optimizer_state(tmp_path):
+    def train(path, steps):
+        torch.manual_seed(0)
+        model = nn.Sequential(*(nn.Linear(2, 2) for _ in range(3)))
+        groups = [{"params": layer.parameters(), "lr": 0.1 / index} for index, layer in enumerate(model, 1)]
+        optimizer = torch.optim.Adam(groups)
+        saver = path and Checkpointer(path, model, optimizer)
+        for step in range(saver.step if saver else 0, steps):
+            if step in (2, 5):
+                model[0], model[1], model[2] = model[1], model[2], model[0]
+            optimizer.zero_grad()
+            model(torch.ones(2)).pow(2).sum().backward()
+            optimizer.step()
+            if saver:
+                saver.end_step()
+        if saver:
+            saver.close()
+        return model.state_dict()
+
+    for steps in (4, 4, 6, 8):
+        resumed = train(tmp_path, steps)
+    torch.testing.assert_close(resumed, train(None, 8), rtol=0, atol=0)
+
+
+def test_a_submodule_that_points_to_another_head_in_each_step_resumes_exactly(tmp_path):
+    def train(path, steps):
+        torch.manual_seed(0)
+        model = nn.Module()
+        model.heads = heads = nn.ModuleList(nn.Linear(2, 2) for _ in range(2))
+        model.active = heads[0]
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        saver = path and Checkpointer(path, model, optimizer)
+        for step in range(saver.step if saver else 0, steps):
+            model.active = heads[step % 2]
+            optimizer.zero_grad()
+            model.active(torch.ones(2)).pow(2).sum().backward()
+            optimizer.step()
+            if saver:
+                saver.end_step()
+        if saver:
+            saver.close()
+        return model.state_dict()
+
+    for steps in (4, 6):
+        resumed = train(tmp_path, steps)
+    torch.testing.assert_close(resumed, train(None, 6), rtol=0, atol=0)
+
+
+def test_a_tie_that_comes_from_a_moved_module_replaces_none_of_its_parameters():
+    def build():
+        first = nn.Linear(2, 2)
+        model = nn.ModuleDict({"first": first, "second": nn.Linear(2, 2), "active": first})
+        return model, lambda: dict(model.named_parameters(remove_duplicate=False))
+
+    (model, tensors), (restarted, restarted_tensors) = build(), build()
+    ties, before = Ties(tensors()), restarted_tensors()
+    model.active = model.second
+    assert (entries := ties.changed(tensors()))
+    retie(restarted, entries, str)
+    assert all(tensor is before[name] for name, tensor in restarted_tensors().items())
 
 
 def test_a_conversion_after_the_last_step_does_not_reach_a_longer_training(tmp_path):

@@ -52,6 +52,7 @@ class StateLoader:
         # First repeat what training did to the model's structure: pruning, initializing lazy modules, and
         # resizing the buffers named under ``RESHAPED_KEY``. Otherwise, those would count as mismatches.
         saved = reader.skeleton
+        self.model.rearrange(saved)
         changes = (saved.get(key, ()) for key in (RESHAPED_KEY, CONVERTED_KEY, RETIED_KEY))
         self.model.materialize(saved["model"], *changes)
         current = self.model.read()
