@@ -39,6 +39,8 @@ class StoredJob:
         libraries: the directories in which ``make test-all`` installs the job's other packages.
         had_kill: whether rank 1 was killed in ``KILL_STEP``, before the preemption.
         has_crashed: whether the files are instead those that a loss of the node in ``CRASH_STEP`` leaves.
+        is_rewound: whether the release has rewound the preempted job to ``CHECKPOINT_STEP``.
+        export: a directory of the job, and the format in which the release has exported it to ``exported``.
     """
 
     script: str
@@ -46,19 +48,22 @@ class StoredJob:
     libraries: tuple[str, ...] = ()
     had_kill: bool = False
     has_crashed: bool = False
+    is_rewound: bool = False
+    export: tuple[str, str] | None = None
+    arguments: tuple[str, ...] = ()
 
     @property
     def saved_step(self):
-        return CHECKPOINT_STEP if self.has_crashed else STOP_STEP
+        return CHECKPOINT_STEP if self.has_crashed or self.is_rewound else STOP_STEP
 
     def command(self):
         """Return the documented command, for a working directory with a copy of the script."""
         options = [f"--nproc-per-node={RANKS}", "--checkpoint-dir=run"]
         if self.framework:
             options.append("--auto-prepare")
-        if self.has_crashed:
+        if self.saved_step == CHECKPOINT_STEP:
             options.append(f"--checkpoint-every={CHECKPOINT_STEP}")
-        return [sys.executable, "-m", "procguard.agent", *options, self.script]
+        return [sys.executable, "-m", "procguard.agent", *options, self.script, *self.arguments]
 
     def launch_variables(self, source):
         return variables(source, self.libraries) | ({} if self.framework else {"CHECKPOINTS": "run"})
@@ -71,9 +76,16 @@ JOBS = {
     "stream": StoredJob("stream.py"),
     "qlora": StoredJob("qlora.py", libraries=("quantization",)),
     "two_transformers": StoredJob("two_transformers.py", "transformers"),
-    "two_lightning": StoredJob("two_lightning.py", "lightning"),
+    "two_lightning": StoredJob("two_lightning.py", "lightning", export=("run/training-2", "lightning")),
     "trackers": StoredJob("trackers.py", "lightning", ("trackers",), has_crashed=True),
 }
+LATER_JOBS = {
+    "rewound": StoredJob("epoch_loop.py", is_rewound=True),
+    "language_model": StoredJob("language_model.py", "transformers", export=("run", "transformers")),
+    "adapter": StoredJob("language_model.py", "transformers", export=("run", "peft"), arguments=("adapter",)),
+}
+"""These jobs, and all exports, are stored from release caf52109 on."""
+ALL_JOBS = JOBS | LATER_JOBS
 
 
 def variables(source, libraries):

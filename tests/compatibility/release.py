@@ -22,8 +22,10 @@ LEGACY = "b3093b4"
 OLDER, PREVIOUS, SECOND_LATEST, LATEST = "25e89d7", "cbe6172f", "ddb7537c", "f66c57f3"
 WITH_JOB_KEY = "13b36b59"
 """Follows ``LATEST``. It is the first release that has job keys and observes a trainer without replicas."""
-NEWEST = "c66d7425"
-"""Follows ``WITH_JOB_KEY``, and is one release apart from the current code. CI tests against it."""
+RC1 = "c66d7425"
+"""Follows ``WITH_JOB_KEY``."""
+NEWEST = "caf52109"
+"""Follows ``RC1``, and is one release apart from the current code. CI tests against it."""
 RECORDERS = {
     "surface.py": "api.json",
     "write_stored_files.py": "stored",

@@ -7,14 +7,14 @@ import shutil
 
 import pytest
 
-from tests.compatibility.release import HERE, LATEST, NEWEST, PREVIOUS, WITH_JOB_KEY
+from tests.compatibility.release import HERE, LATEST, NEWEST, PREVIOUS, RC1, WITH_JOB_KEY
 from tests.compatibility.tiers import cases
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.mark.filterwarnings("ignore")  # raised by Accelerate
-@pytest.mark.parametrize("release", cases([PREVIOUS, LATEST, WITH_JOB_KEY, NEWEST], in_ci=[NEWEST]))
+@pytest.mark.parametrize("release", cases([PREVIOUS, LATEST, WITH_JOB_KEY, RC1, NEWEST], in_ci=[NEWEST]))
 def test_a_resumed_accelerate_job_gets_the_batches_that_its_release_would_have_trained_on(
     release, start, lighthouse, tmp_path, monkeypatch
 ):

@@ -6,14 +6,14 @@ import json
 
 import pytest
 
-from tests.compatibility.release import HERE, NEWEST, OLDER, PREVIOUS, WITH_JOB_KEY
+from tests.compatibility.release import HERE, NEWEST, OLDER, PREVIOUS, RC1, WITH_JOB_KEY
 from tests.compatibility.tiers import cases
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.mark.filterwarnings("ignore")  # Lightning and Transformers emit unrelated warnings.
-@pytest.mark.parametrize("release", cases([OLDER, PREVIOUS, WITH_JOB_KEY, NEWEST], in_ci=[NEWEST]))
+@pytest.mark.parametrize("release", cases([OLDER, PREVIOUS, WITH_JOB_KEY, RC1, NEWEST], in_ci=[NEWEST]))
 def test_checkpoints_of_an_earlier_release_resume_mid_epoch(
     release, start, lighthouse, tmp_path, monkeypatch
 ):

@@ -10,13 +10,13 @@ import sys
 
 import pytest
 
-from tests.compatibility.release import NEWEST, WITH_JOB_KEY
+from tests.compatibility.release import NEWEST, RC1, WITH_JOB_KEY
 from tests.compatibility.tiers import cases
 from tests.harness.ports import reserve_ports
 
 pytestmark = pytest.mark.slow
 
-PAIRS = [("current", NEWEST), (NEWEST, "current"), ("current", WITH_JOB_KEY), (WITH_JOB_KEY, "current")]
+PAIRS = [pair for old in (NEWEST, RC1, WITH_JOB_KEY) for pair in (("current", old), (old, "current"))]
 KEY_FILE = "run/.procguard-lease/job.key"
 WORKER = """
 import os, time

@@ -20,6 +20,7 @@ from tests.compatibility.release import (
     NEWEST,
     OLDER,
     PREVIOUS,
+    RC1,
     REPOSITORY,
     WITH_JOB_KEY,
 )
@@ -33,6 +34,8 @@ TRAINER = HERE / "trainer.py"
 ONE_RELEASE_APART = [(NEWEST, "current"), ("current", NEWEST)]
 PAIRS = [
     *ONE_RELEASE_APART,
+    (RC1, "current"),
+    ("current", RC1),
     (WITH_JOB_KEY, "current"),
     ("current", WITH_JOB_KEY),
     (LATEST, "current"),

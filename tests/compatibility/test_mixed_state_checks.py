@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.compatibility.release import NEWEST
+from tests.compatibility.release import NEWEST, RC1
 from tests.compatibility.tiers import cases
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ manager.shutdown()
 """
 
 
-@pytest.mark.parametrize("release", cases([WITHOUT_WEIGHTS, NEWEST], in_ci=[NEWEST]))
+@pytest.mark.parametrize("release", cases([WITHOUT_WEIGHTS, RC1, NEWEST], in_ci=[NEWEST]))
 def test_replicas_of_different_releases_with_equal_states_do_not_diverge(release, start, lighthouse):
     lighthouse("current")
     releases = [release, "current"]
@@ -44,7 +44,9 @@ def test_replicas_of_different_releases_with_equal_states_do_not_diverge(release
         assert "result 1.0 [] 2" in trainer.stdout.text
 
 
-@pytest.mark.parametrize("release", cases([WITHOUT_WEIGHTS, NEWEST, "current"], in_ci=[NEWEST, "current"]))
+@pytest.mark.parametrize(
+    "release", cases([WITHOUT_WEIGHTS, RC1, NEWEST, "current"], in_ci=[NEWEST, "current"])
+)
 def test_a_negated_array_is_found_and_healed_with_each_lighthouse(release, start, lighthouse):
     lighthouse(release)
     faults = {0: [], 1: [], 2: [5]}

@@ -18,17 +18,26 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.one_world import LAST_STEP
-from tests.compatibility.program_jobs import CHECKPOINT_STEP, JOBS, PROGRAMS, RANKS, STOP_STEP, variables
+from tests.compatibility.program_jobs import (
+    ALL_JOBS,
+    CHECKPOINT_STEP,
+    JOBS,
+    PROGRAMS,
+    RANKS,
+    STOP_STEP,
+    variables,
+)
 from tests.compatibility.release import NEWEST, RECORDS, REPOSITORY, releases_with
 from tests.compatibility.resuming import TOLERANCE, assert_resumed_like_torchrun, procguard, resume_forked
 from tests.compatibility.tiers import cases
 from tests.harness.forkserver import ForkServer
 from tests.harness.waiting import LONG_DEADLINE_S
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.parametrize("release", cases(releases_with("programs"), in_ci=[NEWEST])),
-]
+pytestmark = pytest.mark.integration
+every_release = pytest.mark.parametrize("release", cases(releases_with("programs"), in_ci=[NEWEST]))
+later_releases = pytest.mark.parametrize(
+    "release", cases(releases_with("programs/rewound.tar.xz"), in_ci=[NEWEST])
+)
 
 LIBRARIES = {
     "quantization": ["bitsandbytes", "torchao.quantization"],
@@ -57,7 +66,7 @@ def forkserver():
 
 
 def extract(release, name, directory):
-    stored = JOBS[name]
+    stored = ALL_JOBS[name]
     if find_spec(package := stored.framework or "torch") is None:
         pytest.skip(f"could not import {package!r}")
     for library in stored.libraries:
@@ -70,21 +79,24 @@ def extract(release, name, directory):
 
 def resume(release, name, job, forkserver, **environment):
     extract(release, name, job.directory)
-    if not JOBS[name].framework:
+    stored = ALL_JOBS[name]
+    if not stored.framework:
         environment["PROCGUARD_CHECKPOINT_DIR"] = "run"
-    return resume_forked(job, forkserver, RANKS, job.directory, JOBS[name].script, **environment)
+    return resume_forked(
+        job, forkserver, RANKS, job.directory, stored.script, *stored.arguments, **environment
+    )
 
 
 def relaunch(release, name, job):
     extract(release, name, job.directory)
-    launcher = job.spawn(*JOBS[name].command(), **JOBS[name].launch_variables(REPOSITORY))
+    launcher = job.spawn(*ALL_JOBS[name].command(), **ALL_JOBS[name].launch_variables(REPOSITORY))
     job.until(lambda: launcher.poll() is not None, "the end of the job", LONG_DEADLINE_S)
     launcher.finish()
     return launcher.output
 
 
 def assert_continued(name, job, output):
-    assert_resumed_like_torchrun(job.directory, JOBS[name].saved_step)
+    assert_resumed_like_torchrun(job.directory, ALL_JOBS[name].saved_step)
     assert not RESUME_PROBLEM.search(output), output
 
 
@@ -96,11 +108,13 @@ def released_report_of(job):
     return json.loads((job.directory / "report.json").read_text()) | {"directory": str(job.directory / "run")}
 
 
+@every_release
 @pytest.mark.parametrize("name", ["epoch_loop", "qlora", "two_transformers", "two_lightning"])
 def test_a_stored_job_trains_only_its_remaining_steps_and_ends_like_torchrun(release, name, job, forkserver):
     assert_continued(name, job, resume(release, name, job, forkserver))
 
 
+@every_release
 def test_a_stream_continues_from_its_stored_bookmarks(release, job, forkserver):
     """Without its bookmark, a worker would read the early sample in the resumed epoch and in the last."""
     assert_continued("stream", job, resume(release, "stream", job, forkserver))
@@ -108,12 +122,14 @@ def test_a_stream_continues_from_its_stored_bookmarks(release, job, forkserver):
     assert Counter(job.lines("early-reads")) == dict.fromkeys(readers, 1)
 
 
+@every_release
 def test_the_repeated_step_matches_the_stored_fingerprints(release, job, forkserver):
     output = resume(release, "fingerprints", job, forkserver)
     assert_continued("fingerprints", job, output)
     assert WHOLE_STEP_MATCHES.search(output), output
 
 
+@every_release
 @pytest.mark.release
 def test_the_stored_fingerprints_reveal_a_changed_loss(release, job, forkserver):
     output = resume(release, "fingerprints", job, forkserver, LOSS_SCALE=2)
@@ -122,6 +138,7 @@ def test_the_stored_fingerprints_reveal_a_changed_loss(release, job, forkserver)
     )
 
 
+@every_release
 def test_each_tracker_continues_its_stored_run_and_has_each_step_once(release, job, forkserver):
     assert_continued("trackers", job, resume(release, "trackers", job, forkserver))
     job.fork(forkserver, job.directory, READ_TRACKERS).finish()
@@ -134,14 +151,16 @@ def test_each_tracker_continues_its_stored_run_and_has_each_step_once(release, j
         assert [*map(float, values)] == pytest.approx(losses, abs=TOLERANCE), tracker
 
 
+@every_release
 @pytest.mark.parametrize("name", [name for name, stored in JOBS.items() if not stored.has_crashed])
 def test_the_report_has_the_figures_that_the_release_printed(release, name, job):
     extract(release, name, job.directory)
     released, report = released_report_of(job), report_of(job)
-    assert (released["step"], released["failures"]) == (STOP_STEP, 1 if JOBS[name].had_kill else 0)
+    assert (released["step"], released["failures"]) == (STOP_STEP, 1 if ALL_JOBS[name].had_kill else 0)
     assert {key: report[key] for key in released} == released
 
 
+@every_release
 def test_a_relaunch_continues_the_account_of_a_job_that_had_a_kill(release, job):
     assert_continued("account", job, relaunch(release, "account", job))
     released, report = released_report_of(job), report_of(job)
@@ -160,10 +179,60 @@ def test_a_relaunch_continues_the_account_of_a_job_that_had_a_kill(release, job)
     ]
 
 
+@every_release
 @pytest.mark.release
 @pytest.mark.parametrize("name", [name for name in JOBS if name not in ("epoch_loop", "account")])
 def test_the_command_of_the_release_continues_a_stored_job(release, name, job):
     """The test of the account relaunches the preempted epoch loop."""
     assert_continued(name, job, relaunch(release, name, job))
     report = report_of(job)
-    assert (report["launches"][-1]["first_step"], report["step"]) == (JOBS[name].saved_step, LAST_STEP)
+    assert (report["launches"][-1]["first_step"], report["step"]) == (ALL_JOBS[name].saved_step, LAST_STEP)
+
+
+@later_releases
+@pytest.mark.parametrize("name", ["rewound", *cases(["language_model", "adapter"], in_ci=[])])
+def test_a_rewound_or_exported_job_continues_and_ends_like_torchrun(release, name, job, forkserver):
+    assert_continued(name, job, resume(release, name, job, forkserver))
+
+
+@later_releases
+def test_the_checkpoints_that_a_release_has_rewound_stay_set_aside(release, job):
+    extract(release, "rewound", job.directory)
+    (set_aside,) = (job.directory / "run").glob(f"step-{STOP_STEP:09d}*")
+    assert ".rewound-" in set_aside.name
+    released, report = released_report_of(job), report_of(job)
+    assert {key: report[key] for key in released} == released
+    listed = json.loads(procguard("checkpoints", "list", job.directory / "run", "--json"))
+    assert [checkpoint["step"] for checkpoint in listed["checkpoints"]] == [CHECKPOINT_STEP]
+
+
+def export_again(release, name, job):
+    """Return the paths of the release's export, and of the current code's."""
+    extract(release, name, job.directory)
+    source, kind = ALL_JOBS[name].export
+    procguard("checkpoints", "export", job.directory / source, job.directory / "again", f"--format={kind}")
+    return job.directory / "exported", job.directory / "again"
+
+
+@later_releases
+@pytest.mark.parametrize(("name", "config"), [("language_model", "config"), ("adapter", "adapter_config")])
+def test_an_export_has_the_configuration_and_the_weights_of_the_releases_own(release, name, config, job):
+    released, current = export_again(release, name, job)
+    import torch
+    from safetensors.torch import load_file
+
+    assert json.loads((current / f"{config}.json").read_text()) == json.loads(
+        (released / f"{config}.json").read_text()
+    )
+    (weights,) = released.glob("*.safetensors")
+    torch.testing.assert_close(load_file(current / weights.name), load_file(weights), rtol=0, atol=0)
+
+
+@later_releases
+def test_a_lightning_export_of_a_later_training_equals_the_releases_own(release, job):
+    paths = export_again(release, "two_lightning", job)
+    import torch
+
+    released, current = map(torch.load, paths)
+    torch.testing.assert_close(current.pop("state_dict"), released.pop("state_dict"), rtol=0, atol=0)
+    assert current == released

@@ -9,9 +9,9 @@ from importlib.util import find_spec
 import pytest
 
 from tests.compatibility import surface
-from tests.compatibility.release import NEWEST, RECORDS
+from tests.compatibility.release import NEWEST, RC1, RECORDS
 
-FIRST_WITH_LIST = "c66d7425"
+FIRST_WITH_LIST = RC1
 """The modules of earlier releases may have moved since. ``test_public_api`` checks their old paths."""
 
 

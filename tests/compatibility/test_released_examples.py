@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from tests.compatibility.release import LATEST, LEGACY, NEWEST, OLDER, PREVIOUS, RELEASES, WITH_JOB_KEY
+from tests.compatibility.release import LATEST, LEGACY, NEWEST, OLDER, PREVIOUS, RC1, RELEASES, WITH_JOB_KEY
 from tests.compatibility.tiers import cases
 
 pytestmark = pytest.mark.slow
@@ -29,8 +29,8 @@ ACCELERATE = "train_with_accelerate.py --epochs=1", "accelerate", "epoch 0: loss
 RUNS = [
     (LEGACY, DIGITS),
     (LEGACY, DDP),
-    *product((OLDER, PREVIOUS, LATEST, WITH_JOB_KEY, NEWEST), EXAMPLES),
-    *product((PREVIOUS, LATEST, WITH_JOB_KEY, NEWEST), [ACCELERATE]),
+    *product((OLDER, PREVIOUS, LATEST, WITH_JOB_KEY, RC1, NEWEST), EXAMPLES),
+    *product((PREVIOUS, LATEST, WITH_JOB_KEY, RC1, NEWEST), [ACCELERATE]),
 ]
 IN_CI = [(LEGACY, DIGITS), (NEWEST, DIGITS)]
 

@@ -17,10 +17,19 @@ from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
-from program_jobs import CHECKPOINT_STEP, CRASH_STEP, JOBS, KILL_STEP, PROGRAMS, RANKS, STOP_STEP, variables
+from program_jobs import (
+    ALL_JOBS,
+    CHECKPOINT_STEP,
+    CRASH_STEP,
+    KILL_STEP,
+    PROGRAMS,
+    RANKS,
+    STOP_STEP,
+    variables,
+)
 
 SOURCE = os.environ["PYTHONPATH"]
-STORED = "run", "csv-logs", "tensorboard-logs", "mlruns", "wandb", "expected.json", "report.json"
+STORED = "run", "csv-logs", "tensorboard-logs", "mlruns", "wandb", "exported", "expected.json", "report.json"
 OMITTED = "job.key", "report.html", "*.log", "latest-run", "requirements.txt"
 """A secret, a large page that each launch rewrites, and wandb's descriptions of this machine."""
 
@@ -33,11 +42,11 @@ def directory_with(script):
 
 
 @cache
-def results_of_torchrun(script, libraries):
+def results_of_torchrun(script, arguments, libraries):
     torchrun = sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={RANKS}"
     environment = os.environ | variables(SOURCE, libraries)
     with directory_with(script) as directory:
-        subprocess.run([*torchrun, script], cwd=directory, env=environment, check=True)
+        subprocess.run([*torchrun, script, *arguments], cwd=directory, env=environment, check=True)
         return [json.loads((directory / f"result-{rank}.json").read_text()) for rank in range(RANKS)]
 
 
@@ -56,9 +65,17 @@ def record_preemption(job, directory, target):
     if job.had_kill:
         environment["KILL_STEP"] = str(KILL_STEP)
     assert subprocess.run(job.command(), cwd=directory, env=environment, check=False).returncode == 143
-    command = sys.executable, "-m", "procguard.main", "report", "run", "--json"
-    report = subprocess.check_output(command, cwd=directory)
-    assert json.loads(report)["step"] == STOP_STEP
+
+    def procguard(*words):
+        return subprocess.check_output([sys.executable, "-m", "procguard.main", *words], cwd=directory)
+
+    assert json.loads(procguard("report", "run", "--json"))["step"] == STOP_STEP
+    if job.is_rewound:
+        procguard("checkpoints", "rewind", "run", f"--step={CHECKPOINT_STEP}")
+    if job.export:
+        source, kind = job.export
+        procguard("checkpoints", "export", source, "exported", f"--format={kind}")
+    report = procguard("report", "run", "--json")
     (directory / "report.json").write_bytes(report)
     write_archive(directory, target)
 
@@ -82,10 +99,10 @@ def record_crash(job, directory, target):
 
 def main(output, *names):
     Path(output).mkdir(exist_ok=True)
-    for name in names or JOBS:
-        job = JOBS[name]
+    for name in names or ALL_JOBS:
+        job = ALL_JOBS[name]
         with directory_with(job.script) as directory:
-            expected = results_of_torchrun(job.script, job.libraries)
+            expected = results_of_torchrun(job.script, job.arguments, job.libraries)
             (directory / "expected.json").write_text(json.dumps(expected))
             record = record_crash if job.has_crashed else record_preemption
             record(job, directory, Path(output, f"{name}.tar.xz"))
