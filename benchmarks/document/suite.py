@@ -53,6 +53,7 @@ SUITE = (
     Benchmark("detection", 2.5, ("--kills 6",)),
     Benchmark("step_cost", 2),
     Benchmark("many_tensors", 3),
+    Benchmark("large_states", 6),
     Benchmark("ddp", 2.5, ("--mib 25 --mib 100 --turns 5", "--mib 400 --turns 4")),
     Benchmark("hsdp", 13),
     Benchmark("network", 4),
