@@ -234,7 +234,8 @@ def test_a_tie_that_comes_from_a_moved_module_replaces_none_of_its_parameters():
     (model, tensors), (restarted, restarted_tensors) = build(), build()
     ties, before = Ties(tensors()), restarted_tensors()
     model.active = model.second
-    assert (entries := ties.changed(tensors()))
+    entries = ties.changed(tensors())
+    assert entries
     retie(restarted, entries, str)
     assert all(tensor is before[name] for name, tensor in restarted_tensors().items())
 
