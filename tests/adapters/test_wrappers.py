@@ -18,6 +18,7 @@ PACKAGE = Path(procguard.__file__).parent
 LIBRARIES = ("torch", "transformers", "lightning", "accelerate")
 NOT_REPLACEMENTS = {
     "attendance.check": "an attribute of ProcGuard's own",
+    "job.rearrange": "an attribute of ProcGuard's own",
     "shard_readers.initialize": "an attribute of ProcGuard's own",
     "training_manager.sum_at_commit": "an attribute of ProcGuard's own",
     "hooks.auto_prepare": "a function of ProcGuard's own",
