@@ -32,9 +32,9 @@ ONE_WORLD_PARTS = {
     "snapshots": 3,
     "streams": 1,
     "resume": 2,
-    "peers.loop": 25,
-    "peers.trainer": 20,
-    "peers.step": 9,
+    "peers.loop": 29,
+    "peers.trainer": 18,
+    "peers.step": 7,
 }
 """The minutes that each part takes."""
 SUITE = (
@@ -53,7 +53,7 @@ SUITE = (
     Benchmark("detection", 2.5, ("--kills 6",)),
     Benchmark("step_cost", 2),
     Benchmark("many_tensors", 3),
-    Benchmark("large_states", 6),
+    Benchmark("large_states", 3),
     Benchmark("ddp", 2.5, ("--mib 25 --mib 100 --turns 5", "--mib 400 --turns 4")),
     Benchmark("hsdp", 13),
     Benchmark("network", 4),
