@@ -32,7 +32,8 @@ ANSWER_TIMEOUT_S = 2.0
 _SLEEPS = re.compile(rb"^State:\s+S.*^voluntary_ctxt_switches:\s+(\d+)", re.MULTILINE | re.DOTALL)
 _PROCESS_LIBRARIES = re.compile(r"/subprocess\.py|/multiprocessing/|/concurrent/futures/|/joblib/")
 _WAITS_FOR_RESULT = re.compile(r"/multiprocessing/(pool|queues)\.py")
-_WAITS_IN_KERNEL = re.compile(r"do_wait|pipe_(read|wait)")
+_WAITS_IN_KERNEL = re.compile(r"\bdo_wait\b|pipe_(read|wait)")
+"""A wait for a child's exit or output. In newer kernels, a wait for a lock is named ``futex_do_wait``."""
 _WAITS_FOR_TASK = re.compile(rb"futex|pipe_(read|wait)")
 CPU_SAMPLE_S = 0.1
 BUSY_FRACTION = 0.25

@@ -19,6 +19,7 @@ from procguard.agent.hangs.limit import Activity
 from procguard.agent.hangs.positions import positions
 from procguard.agent.plan import JobPlan
 from procguard.agent.workers.hook import WorkerHook
+from procguard.system import proc
 from procguard.wire.progress_messages import Report
 from tests.agent.hangs.virtual_time import Detector
 from tests.harness.process import REPOSITORY
@@ -276,6 +277,27 @@ def test_samples_distinguish_a_loop_on_one_line_from_a_blocked_or_polling_call(c
 def test_samples_show_a_wait_for_a_child_and_one_long_computation(code, activity, tmp_path):
     with sampled(code, tmp_path) as sample:
         until(lambda: sample() is activity)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("wchan", "is_waiting"),
+    [
+        (b"do_wait", True),
+        (b"do_wait.isra.0", True),
+        (b"pipe_read", True),
+        (b"anon_pipe_read", True),
+        (b"futex_wait_queue", False),
+        (b"futex_do_wait", False),
+    ],
+)
+def test_a_wait_for_a_child_is_recognized_on_each_kernel(wchan, is_waiting, tmp_path, monkeypatch):
+    read_entry = proc.read_entry
+    monkeypatch.setattr(
+        proc, "read_entry", lambda name: wchan if name.endswith("/wchan") else read_entry(name)
+    )
+    with sampled("subprocess.Popen(['cat']); threading.Event().wait()", tmp_path) as sample:
+        until(lambda: all((sample() is Activity.CHILD_PROCESS) == is_waiting for _ in range(20)))
 
 
 @pytest.mark.slow
