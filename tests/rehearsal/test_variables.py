@@ -11,6 +11,7 @@ pytest.importorskip("torch")
 
 import torch
 
+from procguard.adapters.torch.state.script.walk import script_variables
 from procguard.rehearsal.probe.variables import StateReader
 
 
@@ -24,6 +25,29 @@ def test_a_librarys_private_attributes_are_left_out_wherever_it_is_installed(tmp
     vars(engine).update(step=1, _cache=2)
     labels = " ".join(StateReader().describe())
     assert "`engine.step`" in labels and ("`engine._cache`" in labels) == (package == "own_engine")
+
+
+TWO_SCORES = """
+def train():
+    score = "batch"
+    return {each.label: each.value for each in script_variables(0, 1000) if each.path == "score"}
+
+def main():
+    for _ in range(2):
+        found.append(train())
+        score = "epoch"
+"""
+
+
+@pytest.mark.parametrize(
+    "loop", ["main()", "for _ in range(2): found.append(train()); score = 'epoch'"], ids=["local", "global"]
+)
+def test_a_variable_keeps_its_label_when_an_outer_one_of_that_name_is_assigned(loop):
+    found = []
+    namespace = {"__name__": "__main__", "found": found, "script_variables": script_variables}
+    exec(compile(TWO_SCORES + loop, "train.py", "exec"), namespace)
+    inner = {"`score` (train.py, train)": "batch"}
+    assert found == [inner, inner | {"`score` (train.py)": "epoch"}]
 
 
 @dataclass(slots=True)

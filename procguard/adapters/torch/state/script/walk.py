@@ -29,7 +29,7 @@ class Variable(NamedTuple):
     path: str
     """An expression, such as ``saver.best``."""
     place: str
-    """The name of the source file, and that of the function if the file has two such variables."""
+    """The name of the source file, and that of the function if a caller there uses the same name."""
     value: Any
     depth: int = 0
 
@@ -84,6 +84,9 @@ def _roots() -> Iterator[Variable]:
                 if not name.startswith("__"):
                     yield Variable(name, f"{file}, {code.co_name}" if (name, file) in taken else file, value)
                     taken.add((name, file))
+        # An inner variable must keep its label when an outer one of that name is assigned later.
+        declared = code.co_names if code.co_name == "<module>" else (*code.co_varnames, *code.co_cellvars)
+        taken.update((name, file) for name in declared)
 
 
 def _members(owner: Variable, skipped: Container[str | None]) -> Iterator[Variable]:
