@@ -136,7 +136,7 @@ def _job_lines(job: JobView) -> Iterator[str]:
     alive = f"{sum(member.state is MemberState.ALIVE for member in job.members)} of {size}"
     if job.run:
         yield f"Job {job.job_id}: {alive} nodes alive"
-        yield from _run_lines(job.run)
+        yield from _run_lines(job.run, job.members)
     else:
         count = sum(health.member_state(member) == "quarantined" for member in job.members)
         quarantined = f" ({count} quarantined)" if count else ""
@@ -172,7 +172,7 @@ def _node_table(rows: list[tuple[str, ...]]) -> Iterable[str]:
     return table([_NODE_COLUMNS, *cells], [column for column in _RIGHT_ALIGNED_COLUMNS if column < step])
 
 
-def _run_lines(run: RunView) -> Iterator[str]:
+def _run_lines(run: RunView, members: Iterable[MemberView]) -> Iterator[str]:
     status = run.status
     number = status.round.number
     yield f"  Round {number}: {join_names(run.nodes)}" if number else "  No round yet"
@@ -185,7 +185,11 @@ def _run_lines(run: RunView) -> Iterator[str]:
     if status.restart_count:
         yield f"  Restarts: {status.restart_count}"
     if status.waiting.have and status.waiting.reason is RoundReason.GOES_ON:
-        yield f"  Waiting as spares: {pluralize(status.waiting.have, 'node')}"
+        # An excluded node waits too, for as long as it is alive.
+        alive = {member.replica_id for member in members if member.state <= MemberState.SUSPECT}
+        spare_count = status.waiting.have - sum(exclusion.node in alive for exclusion in status.excluded)
+        if spare_count > 0:
+            yield f"  Waiting as spares: {pluralize(spare_count, 'node')}"
     elif status.waiting.have:
         reason = status.waiting.reason.name.lower().replace("_", " ")
         yield f"  Waiting for a round: {status.waiting.have} ({reason})"

@@ -34,7 +34,14 @@ from procguard.wire.messages import (
     Reason,
     Settings,
 )
-from procguard.wire.rendezvous_messages import RoundId, RoundReason, RoundWaiting, RunEnd, RunStatus
+from procguard.wire.rendezvous_messages import (
+    Exclusion,
+    RoundId,
+    RoundReason,
+    RoundWaiting,
+    RunEnd,
+    RunStatus,
+)
 from procguard.wire.snapshot_messages import (
     Counter,
     DivergenceView,
@@ -383,6 +390,21 @@ def test_an_elastic_job_is_shown_with_its_rendezvous_round_and_restarts_instead_
     )
     assert "  Waiting as spares: 1 node\n" in text
     assert "uorum" not in text
+
+
+@pytest.mark.parametrize(
+    ("waiting_count", "excluded", "spares"),
+    [(1, "a", []), (3, "a", ["2 nodes"]), (1, "b", ["1 node"])],
+    ids=["only the excluded node waits", "spares wait too", "the excluded node has failed"],
+)
+def test_an_excluded_node_does_not_count_as_a_spare(waiting_count, excluded, spares) -> None:
+    waiting = RoundWaiting(RoundReason.GOES_ON, have=waiting_count, need=0, missing=())
+    exclusions = (Exclusion(excluded, "it was drained"),)
+    status = RunStatus(7, 0, RoundId(7, 3), "", 0, RunEnd.OPEN, "", waiting)._replace(excluded=exclusions)
+    job = JOB._replace(job_id="rdzv/job", quorum=None, run=RunView(status, ("long-name",)))
+    lines = as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS).splitlines()
+    assert f"  Excluded: {excluded}, because it was drained" in lines
+    assert [line for line in lines if "Waiting" in line] == [f"  Waiting as spares: {n}" for n in spares]
 
 
 def test_the_nodes_of_a_rendezvous_are_shown_without_steps_or_phases() -> None:
