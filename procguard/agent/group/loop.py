@@ -646,7 +646,7 @@ class GroupLoop:
             self._monitor.reporter.handing_over()
             self._calls.run(partial(self._preemption.hand_over, self._state.round))
         elif any(self._runner.snapshots.signaled_workers):
-            self._calls.run(self._preemption.resolve_own_stop)
+            self._calls.run(partial(self._preemption.resolve_own_stop, self._state.round))
         else:
             self._calls.run(self._preemption.await_signaled_node)
 

@@ -22,6 +22,8 @@ from procguard.wire.rendezvous_messages import DRAIN, CancelKind
 
 TOPIC = "leaving"
 POLL_S = 0.2
+LAST_POLL_S = 0.5
+"""How long a lighthouse that does not answer may delay the final save."""
 EXIT_MARGIN_S = 15.0
 """How long a launcher may need to leave after its workers' grace period."""
 
@@ -34,6 +36,7 @@ class Preemption:
         self._timeout_s = shutdown_timeout_s + EXIT_MARGIN_S
         self._is_leaving = False
         self._are_all_leaving = False
+        self._watching = threading.Lock()
         self._closed = threading.Event()
 
     @property
@@ -44,16 +47,19 @@ class Preemption:
 
     def hand_over(self, round_: Round) -> None:
         """Announce the drain. Then watch whether all other nodes leave too, until ``close``."""
-        self._announce()
-        note = str(round_.number).encode()
-        while True:
-            notes = self._rendezvous.exchange_values(TOPIC, note) or ()
-            self._are_all_leaving = notes.count(note) >= len(round_.nodes)
-            if self._are_all_leaving or self._closed.wait(POLL_S):
-                return
+        with self._watching:
+            self._announce()
+            while True:
+                # The workers can exit within one poll, so another poll follows ``close``.
+                is_last_poll = self._closed.is_set()
+                self._exchange_notes(round_)
+                if self._are_all_leaving or is_last_poll:
+                    return
+                self._closed.wait(POLL_S)
 
-    def resolve_own_stop(self) -> Signaled | StopResolved:
+    def resolve_own_stop(self, round_: Round) -> Signaled | StopResolved:
         """Decide about this node, whose workers have stopped for a signal that its launcher has not got."""
+        self._exchange_notes(round_)  # it leaves with either decision
         self._rendezvous.refresh()
         if self._rendezvous.waiting_nodes or self._rendezvous.cancel_reason():
             self._announce()
@@ -81,6 +87,14 @@ class Preemption:
 
     def close(self) -> None:
         self._closed.set()
+        if self._watching.acquire(timeout=LAST_POLL_S):
+            self._watching.release()
+
+    def _exchange_notes(self, round_: Round) -> None:
+        """Publish that this node leaves the round, and learn whether all its nodes do."""
+        note = str(round_.number).encode()
+        notes = self._rendezvous.exchange_values(TOPIC, note) or ()
+        self._are_all_leaving = notes.count(note) >= len(round_.nodes)
 
     def _announce(self) -> None:
         self._is_leaving = True
