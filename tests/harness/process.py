@@ -105,7 +105,12 @@ class Process:
 
     def lose(self):
         """Kill the family, without giving any member the time to notice another's exit."""
-        send_to_all(self.family(), signal.SIGSTOP, signal.SIGKILL)
+        suspended = []
+        # A member may start another process before it is suspended, as a launcher does during a restart.
+        while running := [process for process in self.family() if process not in suspended]:
+            send_to_all(running, signal.SIGSTOP)
+            suspended += running
+        send_to_all(suspended, signal.SIGKILL)
         self.wait()
 
     @contextmanager
