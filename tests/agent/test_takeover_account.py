@@ -152,7 +152,8 @@ def test_a_launch_that_fails_in_the_rendezvous_has_its_own_outcome_and_cause(job
     option, posts = webhook
     job.launch(TRAINS_ONCE, "--checkpoint-dir=out", "--standalone").finish()
     options = "--nnodes=3", "--checkpoint-dir=out", "--local-addr=127.0.0.1", "--rdzv-conf=join_timeout=6"
-    for launcher in [job.launch(TRAINS_ONCE, *options, option) for _ in range(2)]:
+    # With the finished launch's script and arguments, these nodes would be its late spares.
+    for launcher in [job.launch(TRAINS_ONCE, *options, option, arguments=["--epochs=2"]) for _ in range(2)]:
         assert "timed out" in launcher.communicate(DEADLINE_S)[1]
     assert re.search("train.py failed.*too few nodes", status_of(job), re.DOTALL)
     assert [(each["event"], "too few nodes" in each["text"]) for each in posts] == [("job_failed", True)]
