@@ -410,25 +410,26 @@ class Job:
             self._feed_launch = self.launch
         return self._feed
 
-    def _record_commit(self, step: int, now: float) -> None:
+    def _record_commit(self, reporter: Member, step: int, now: float) -> None:
         progress = self.health.progress
         if step > progress.step and progress.has_started:
             progress.record_step(step, now)
             with self.observing:
                 if self.is_quorum_restored and not self.feed(now).has_quorum:
-                    self._describe_restored_quorum(step, now)
+                    self._describe_restored_quorum(reporter, step, now)
                 else:
                     self.feed(now).commit(step, progress.full_size, now)
             self.health.dropout = None  # the job has recovered from the last loss of a replica
 
-    def _describe_restored_quorum(self, step: int, now: float) -> None:
+    def _describe_restored_quorum(self, reporter: Member, step: int, now: float) -> None:
         """Add the previous lighthouse's last quorum to the event feed.
 
         The previous lighthouse may have exited before any launcher had read about its last quorum.
         """
         for name, incarnation in self.last_quorum.members if self.last_quorum else ():
             member = self.members.get(name)
-            if member and not self.has_ended(name, incarnation):
+            # If ``reporter`` has named the step while leaving, the feed has yet to get its end.
+            if member and (member is reporter or not self.has_ended(name, incarnation)):
                 hosts = tuple(sorted({slot.process.host for slot in member.slots.values()}))
                 self.feed(now).add(FeedEvent(EventKind.JOIN, step, name, hosts, str(incarnation)), now)
         self.feed(now).add(FeedEvent(EventKind.QUORUM, step), now)
@@ -449,7 +450,7 @@ class Job:
         if (step <= progress.step and progress.has_started) or not self._is_in_last_quorum(member):
             return
         if progress.has_started:
-            self._record_commit(step, now)
+            self._record_commit(member, step, now)
         elif member.answer is None and self.last_quorum is not None:
             # This is the first step seen after a lighthouse restart. It is the baseline, not a new commit.
             progress.resume(step, len(self.last_quorum.members), now)

@@ -583,3 +583,17 @@ def test_a_failure_that_no_launcher_has_read_counts_if_the_next_lighthouse_forms
     report = job.report()
     assert (report.step, report.steps_lost) == (16, 0)
     assert report.host_failures == [("node-a", 1)] * (survivors == "bc")
+
+
+@pytest.mark.parametrize(
+    ("reason", "incidents"), [(LeaveReason.FINISHED, []), (LeaveReason.STOPPED, [("departure", "a")])]
+)
+def test_a_replica_that_leaves_with_a_new_lighthouses_first_commit_has_not_failed(reason, incidents):
+    job = ReportedJob()
+    job.report()
+    job.restart()
+    job.reconnect("a", "b", "c")
+    job.leave("a", 12, reason)
+    report = job.report()
+    assert [(incident.kind, incident.replica) for incident in report.incidents] == incidents
+    assert (report.step, report.failures) == (12, 0)
