@@ -76,6 +76,7 @@ def test_fewer_ranks_with_more_accumulation_keep_the_number_of_steps(job, server
 @pytest.mark.subset("fsdp1", "fsdp2 best")
 @pytest.mark.parametrize("features", ["fsdp1", "fsdp1 flat", "fsdp2", "fsdp2 best"])
 def test_the_fsdp_options_resume_exactly(features, job, server):
+    pytest.importorskip("accelerate", "1.6", reason="the Trainer passes fsdp_version, which it lacks")
     if "fsdp2" in features:
         pytest.importorskip("torch", "2.7", reason="FSDP2 needs a GPU in this release")
     world = World(job, server, "transformers", features)
