@@ -103,7 +103,7 @@ def broken_modules(source, tmp_path_factory):
     [
         pytest.param("f66c57f3", REWRITTEN, id="f66c57f3", marks=pytest.mark.release),
         pytest.param("13b36b59", INTERNAL, id="13b36b59"),
-        pytest.param("caf52109", "", id="caf52109", marks=pytest.mark.release),
+        pytest.param("caf52109", "", id="caf52109"),
     ],
 )
 def test_modules_behind_old_import_paths_keep_their_names_and_arguments(broken_modules, release, known):

@@ -59,6 +59,11 @@ def numpy_words(state: Any) -> bytes:
     return bytes(state["state"]["key"].tobytes() + struct.pack("i", state["state"]["pos"]))
 
 
+def numpy_memory() -> bytes:
+    """Return ``numpy_words`` of NumPy's global generator. Only programs for earlier releases call this."""
+    return numpy_words(np.random.get_state(legacy=False))
+
+
 class FrequentReader:
     """Reads the RNG states in every step. Its results share NumPy's state while that is unchanged."""
 
