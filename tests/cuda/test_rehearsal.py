@@ -27,6 +27,8 @@ def test_the_weights_on_a_gpu_are_compared(tmp_path, counter, expected, noise):
         setup="ticks = itertools.count()",
         before_loss="batch = batch.cuda()",
         after_loss=f"loss = loss * (1 + ({counter} > 34))",
+        # Otherwise NCCL's watchdog thread can crash the exit, also under torchrun.
+        end="dist.destroy_process_group()",
     )
     with Job(tmp_path) as job:
         code, output = rehearse(job, noise + script, "--nproc-per-node=3", PYTHONPATH=REPOSITORY)
