@@ -144,6 +144,26 @@ def test_a_rare_combination_resumes_exactly(name, example):
     compare(front_end_named(name), {"faults": FAULTS} | example)
 
 
+LOSES_SHUFFLE = pytest.mark.xfail(
+    strict=True,
+    raises=AssertionError,
+    reason="If every batch draws random numbers, a snapshot lacks those of an early iterator's last shuffle.",
+)
+
+
+@pytest.mark.parametrize("is_other_noisy", [False, pytest.param(True, marks=LOSES_SHUFFLE)])
+def test_an_early_iterator_that_is_combined_with_another_loader_resumes_exactly(is_other_noisy):
+    example = {
+        "form": "keeps early iterator",
+        "combined": "min_size",
+        "is_other_noisy": is_other_noisy,
+        "passes_loader": True,
+        "reload_dataloaders_every_n_epochs": 1,
+        "faults": [("crash", 0.96)],
+    }
+    compare(front_end_named("lightning"), example)
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("name", ["lightning", "transformers"])
 def test_each_argument_and_stock_callback_is_drawn_or_has_a_reason_not_to_be(name):

@@ -116,9 +116,10 @@ def loader_of(example):
     source = sources.source_of(example)
     if "combined" not in example:
         return source
-    return CombinedLoader(
-        [source, DataLoader(sources.Samples(5, True), 2, shuffle=True)], example["combined"]
-    )
+    # An early iterator resumes exactly only without random augmentation, which includes the other loader's.
+    is_noisy = example.get("is_other_noisy", example.get("form") != "keeps early iterator")
+    other = DataLoader(sources.Samples(5, is_noisy), 2, shuffle=True)
+    return CombinedLoader([source, other], example["combined"])
 
 
 def optimization_of(module, example):
