@@ -26,6 +26,7 @@ import torch._dynamo  # the first optimizer would import it, which draws random 
 from torch import nn
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
+from procguard.adapters.torch.state.data.other_loaders import OtherLoaders
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.server.core import SnapshotServer
 from tests.adapters.torch.one_world.generated import sources
@@ -199,7 +200,8 @@ def as_own_process():
     gc.freeze()
     gc.disable()
     try:
-        with patch.dict(os.environ), torch.enable_grad():
+        # A resumed job keeps the states of evaluation loaders that it has not read yet, even after training.
+        with patch.dict(os.environ), torch.enable_grad(), patch.object(OtherLoaders, "current", None):
             yield
     finally:
         for value in gc.get_objects():
