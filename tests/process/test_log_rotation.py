@@ -10,7 +10,6 @@ import errno
 import logging
 import os
 import subprocess
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -27,6 +26,7 @@ from procguard.process.log_rotation import (
 )
 from procguard.process.manager import ProcessManager
 from tests.guard.processes import EventRecorder
+from tests.harness.leaks import Leaks
 from tests.harness.waiting import until
 
 SIZE_MAX = 64 << 10
@@ -206,9 +206,9 @@ def test_next_size_check_is_scheduled_from_the_growth_rate_and_size_limit_of_the
 
 
 def test_close_stops_the_rotation_thread(tmp_path: Path) -> None:
-    before = threading.active_count()
+    leaks = Leaks()
     log_files = LogFiles()
     os.close(log_files.open(tmp_path / "x.log", bytes_max=4096, backups=1))
-    assert threading.active_count() == before + 1
+    assert len(leaks.threads()) == 1
     log_files.close()
-    assert threading.active_count() == before
+    assert not leaks.threads()

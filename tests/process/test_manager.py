@@ -42,6 +42,7 @@ from tests.guard.processes import (
     pids_in,
     python,
 )
+from tests.harness.leaks import Leaks
 from tests.harness.waiting import until
 
 
@@ -659,6 +660,6 @@ def test_close_stops_all_workers_and_is_idempotent() -> None:
 
 
 def test_closing_an_unused_manager_leaves_no_thread() -> None:
-    before = threading.active_count()
+    leaks = Leaks()
     ProcessManager().close()
-    assert threading.active_count() == before
+    assert not leaks.threads()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -13,6 +12,7 @@ from math import inf
 import pytest
 
 from procguard.system.event_loop import EventLoop
+from tests.harness.leaks import Leaks
 from tests.harness.waiting import until
 
 TURN_TIMEOUT_S = 10.0
@@ -105,7 +105,7 @@ def test_is_current_thread_is_true_only_on_the_loop_thread(loop: EventLoop) -> N
 
 
 def test_close_leaks_no_threads_or_descriptors() -> None:
-    threads, descriptors = threading.active_count(), len(os.listdir("/proc/self/fd"))
+    leaks = Leaks()
     EventLoop("a loop", lambda: None).close()
-    assert threading.active_count() == threads
-    assert len(os.listdir("/proc/self/fd")) == descriptors
+    assert not leaks.threads()
+    assert not leaks.descriptors()

@@ -26,6 +26,7 @@ from procguard.adapters.collective.ring import Payload, Ring
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 from tests.adapters.ranks import LONG, assert_works
 from tests.adapters.ring_ranks import Ranks, connect_to, error_of, port_of, sockets
+from tests.harness.leaks import Leaks
 from tests.harness.waiting import DEADLINE_S, until
 
 
@@ -315,7 +316,7 @@ def test_a_group_works_after_many_reconfigurations(ranks: Ranks) -> None:
 
 
 def test_no_sockets_or_threads_leak_after_reconfigurations_aborts_and_shutdown(ranks: Ranks) -> None:
-    fds, threads = sockets(), threading.active_count()
+    fds, leaks = sockets(), Leaks()
     groups = [RingProcessGroup(LONG) for _ in range(3)]
     pool = Ranks()
     for quorum_id in range(1, 6):
@@ -330,7 +331,7 @@ def test_no_sockets_or_threads_leak_after_reconfigurations_aborts_and_shutdown(r
     assert isinstance(early[0].exception(DEADLINE_S), (CollectiveAborted, UsageError))
     pool.close()
     assert sockets() <= fds
-    assert threading.active_count() == threads
+    assert not leaks.threads()
 
 
 def test_shutdown_aborts_a_blocked_wait(ranks: Ranks) -> None:

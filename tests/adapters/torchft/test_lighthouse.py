@@ -7,8 +7,6 @@ requests one with ``client.quorum()``.
 from __future__ import annotations
 
 import logging
-import os
-import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -24,6 +22,7 @@ from procguard.admin.query import Observer
 from procguard.transport.zmq.member_transport import ZmqMemberTransport
 from procguard.wire.codec import decode
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
+from tests.harness.leaks import Leaks
 from tests.harness.ports import reserve_ports
 from tests.harness.waiting import until
 
@@ -265,11 +264,12 @@ def test_invalid_server_arguments_are_rejected(lighthouse: LighthouseServer) -> 
 
 def test_a_garbage_collected_server_stops_its_thread_and_closes_its_file_descriptors() -> None:
     def threads() -> int:
-        return len([t for t in threading.enumerate() if t.name == "procguard-lighthouse"])
+        return len([t for t in leaks.threads() if t.name == "procguard-lighthouse"])
 
-    before, files = threads(), len(os.listdir("/proc/self/fd"))
+    leaks = Leaks()
     server = LighthouseServer("127.0.0.1:0", 1, quorum_tick_ms=10)
-    assert threads() == before + 1
+    assert threads() == 1
+    assert leaks.descriptors()
     del server
-    assert threads() == before
-    assert len(os.listdir("/proc/self/fd")) <= files
+    assert threads() == 0
+    assert not leaks.descriptors()

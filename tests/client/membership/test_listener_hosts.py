@@ -29,6 +29,7 @@ from procguard.wire.guard_messages import LISTENER_TAG, PROCESS_TAGS_VARIABLE
 from procguard.wire.listener_messages import LinkMessage, LogLine, Ready, UncaughtError
 from procguard.wire.messages import Heartbeat, Phase
 from tests.client.fakes import Clock, FakeTransport, joined, no_server, welcome
+from tests.harness.leaks import Leaks
 from tests.harness.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
@@ -126,7 +127,7 @@ def test_a_listener_starts_on_a_python_without_setsid_and_pidfd_support(
 
 def test_a_listener_process_receives_its_secret_through_a_pipe_and_not_in_argv_or_the_environment() -> None:
     watched = WatchedProcess()
-    before = set(os.listdir("/proc/self/fd"))
+    leaks = Leaks()
     program = """
 import os, socket, sys
 from procguard.client.membership.link import Link
@@ -143,7 +144,7 @@ Link(socket.socket(fileno=link), 30.0).send(LogLine(20, f"{found} {found in ' '.
     assert host._process.wait(DEADLINE_S)
     assert host.describe_exit() == "exit code 0"
     host.link.close()
-    assert set(os.listdir("/proc/self/fd")) == before
+    assert not leaks.descriptors()
     watched.close()
 
 
@@ -210,11 +211,11 @@ def test_a_listener_that_does_not_exit_on_close_is_killed(
 
 def test_a_failed_listener_start_leaks_no_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     watched = WatchedProcess()
-    before = set(os.listdir("/proc/self/fd"))
+    leaks = Leaks()
     monkeypatch.setattr(sys, "executable", "/no/such/program")
     with pytest.raises(FileNotFoundError):
         ListenerProcess(PROGRAM, [], watched, b"hush")
-    assert set(os.listdir("/proc/self/fd")) == before
+    assert not leaks.descriptors()
     watched.close()
 
 

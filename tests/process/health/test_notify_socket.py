@@ -41,6 +41,7 @@ from procguard.process.health.notify_socket import (
     socket_path,
 )
 from tests.guard.programs import NOTIFY, process
+from tests.harness.leaks import Leaks
 from tests.harness.waiting import until
 
 
@@ -143,13 +144,13 @@ def test_file_descriptors_attached_to_a_barrier_message_are_closed(
 ) -> None:
     """A ``BARRIER=1`` message carries a pipe, and its sender waits until the receiver closes that pipe."""
     reading, writing = os.pipe()
-    before = len(os.listdir("/proc/self/fd"))
+    leaks = Leaks()
     socket.send_fds(sender, [b"BARRIER=1"], [writing] * 200)
     os.close(writing)
     (datagrams,) = notify.receive()
     assert datagrams.unsupported == ("BARRIER",)
     assert os.read(reading, 1) == b""  # EOF on the pipe means that all copies of its write end are closed.
-    assert len(os.listdir("/proc/self/fd")) == before - 1
+    assert not leaks.descriptors()
     os.close(reading)
 
 
