@@ -64,6 +64,7 @@ def test_cpu_overload_causes_no_false_failures_and_a_killed_trainer_is_still_det
             assert [(t.incarnation, len(t.events_of("step", committed=False))) for t in trio] == before
             job.kill_lighthouse()
             job.start_lighthouse()
+            job.await_registered(*trio)
             job.await_training(*trio)
             assert [trainer.incarnation for trainer in trio] == [incarnation for incarnation, _ in before]
             victim.inject_signal(signal.SIGKILL)
