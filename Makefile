@@ -270,7 +270,8 @@ $(INTEGRATIONS_READY): $(TORCH_READY) $(READY) constraints/trackers.txt
 	touch $@
 
 # ProcGuard and what it is measured beside. PyTorch comes first: pip then takes it as it is.
-# NVRx and DLRover have directories of their own, so that no other job sees their packages.
+# NVRx, DLRover and peft have directories of their own, so that no other job sees their packages. Every Trainer
+# would import peft, which would slow down torchrun's restarts.
 $(PEERS)/.ready: pyproject.toml benchmarks/peers.txt
 	@$(CHECK_PYTHON)
 	@echo 'Setting up $(PEERS): two minutes, once.'
@@ -281,4 +282,5 @@ $(PEERS)/.ready: pyproject.toml benchmarks/peers.txt
 	$(PEERS)/bin/python $(PIP_INSTALL) --no-deps --upgrade --target $(PEERS)/nvrx \
 		nvidia-resiliency-ext==0.4.1 defusedxml nvidia-ml-py
 	$(PEERS)/bin/python $(PIP_INSTALL) --upgrade --target $(PEERS)/dlrover 'dlrover[k8s]==0.6.1'
+	$(PEERS)/bin/python $(PIP_INSTALL) --no-deps --upgrade --target $(PEERS)/peft peft==0.22.0
 	touch $@

@@ -25,6 +25,8 @@ JOBS = {
     "LoRA, 1,024 ranks": {"lora": True, "ranks": 1024, "log_entries": 0},
 }
 SMALL_JOBS = {"LoRA, 50,000 log entries": "LoRA", "LoRA, 1,024 ranks": "LoRA, 8 ranks"}
+PEFT = os.path.join(sys.prefix, "peft")
+"""Where ``make bench`` installs peft, which the other benchmarks must not see."""
 
 
 def measure(*, quick: bool) -> list[Case | Target]:
@@ -49,11 +51,13 @@ def measure(*, quick: bool) -> list[Case | Target]:
 
 def _run(samples: int) -> list[dict[str, list[float]]]:
     jobs = [each | {"samples": samples} for each in JOBS.values()]
+    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), PEFT]))
+    variables = {"OMP_NUM_THREADS": "1", "PROCGUARD_MIRRORS": "0", "PYTHONPATH": path}
     with tempfile.TemporaryDirectory() as directory:
         subprocess.run(
             [sys.executable, Path(__file__).with_name("snapshots_worker.py"), json.dumps(jobs)],
             cwd=directory,
-            env=os.environ | {"OMP_NUM_THREADS": "1", "PROCGUARD_MIRRORS": "0", "TMPDIR": directory},
+            env=os.environ | variables | {"TMPDIR": directory},
             stdout=subprocess.DEVNULL,
             check=True,
         )
