@@ -61,7 +61,7 @@ def result(case: Json, range_word: str = "to") -> str:
     unit = case["unit"]
     if unit == "ms" and values[0] >= 1000 * MINUTES_FROM_S:
         values, unit = [value / 60_000 for value in values], "min"
-    elif unit == "ms" and values[0] >= 1000:
+    elif unit == "ms" and values[-1] >= 1000:
         values, unit = [value / 1000 for value in values], "s"
     numbers = f" {range_word} ".join(dict.fromkeys(map(number, values)))
     text = f"{numbers} {unit}".replace(" %", "%").strip()

@@ -92,6 +92,7 @@ def test_a_narrow_miss_is_not_rounded_to_its_limit() -> None:
     [
         ([1000, 1100, 1200, 1300, 9000], "1.2 s"),
         ([1, 2, 9], "1 to 9 ms"),
+        ([807, 1250], "0.807 to 1.25 s"),
         ([4, None], "4 ms (1 of 2 not within 30 s)"),
         ([None], "not within 30 s"),
     ],
