@@ -110,6 +110,8 @@ def test_a_quorum_request_times_out_with_an_error_that_says_too_few_replicas_are
         with pytest.raises(TimeoutError, match="too few replicas are ready, 1 of 2"):
             # Long enough to receive the lighthouse's status, which it sends every 0.5 s
             client.quorum("a", timedelta(seconds=1))
+        # The lighthouse's timer started later than the client's, so it could still answer that request.
+        until(lambda: not waiting_replicas(server), "the request has expired")
         other = pool.submit(client.quorum, "b", LONG)
         both = client.quorum("a", LONG)
         assert names(both) == ["a", "b"]
