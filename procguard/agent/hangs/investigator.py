@@ -222,7 +222,8 @@ class Investigator:
     def _post_stacks(self, states: Mapping[int, RankState], pids: Mapping[int, int]) -> None:
         """Have the agent save the stacks now, before any node's timeout kills its workers."""
         for local_rank, pid in pids.items():
-            threads = stacks_of(pid, may_use_console=not states[local_rank].stack)
+            # faulthandler can crash a worker in which another thread runs, as the hook's does just now.
+            threads = stacks_of(pid, may_signal=not states[local_rank].stack)
             stacks = f"{grouped_stacks([states[local_rank]])}\n\n{threads}".lstrip()
             self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
 

@@ -241,11 +241,10 @@ class Liveness:
 
 
 @DIAGNOSIS.function(otherwise="")
-def stacks_of(pid: int, *, may_use_console: bool = True) -> str:
+def stacks_of(pid: int, *, may_signal: bool = True) -> str:
     """Return a stack dump from py-spy or faulthandler, falling back to the thread states in ``/proc``."""
-    with suppress(OSError):  # faulthandler writes to the process's stderr
-        if not may_use_console and os.path.samestat(os.stat(f"/proc/{pid}/fd/2"), os.fstat(2)):
-            return take_stacks(pid).text or json.dumps(threads(pid), indent=1)
+    if not may_signal:
+        return take_stacks(pid).text or json.dumps(threads(pid), indent=1)
     found = take_stacks(pid, [(pid, STACK_SIGNAL)])
     return found.text or f"({found.by})\n{json.dumps(threads(pid), indent=1)}"
 

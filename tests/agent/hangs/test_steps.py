@@ -316,6 +316,9 @@ sys.exit(4)
     assert "(stacks: " in errors
     (stacks,) = tmp_path.glob("logs/*/attempt_0/0/stacks.txt")
     assert "train.py" in stacks.read_text()
+    assert not stacks.with_name("stderr.log").read_text(), (
+        "a dump by signal can crash a worker that is only slow"
+    )
     assert "2 consecutive restarts made no progress; the highest completed step is 7" in errors
     (events,) = tmp_path.glob("logs/*/events.jsonl")
     starts = [
