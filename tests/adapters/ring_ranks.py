@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from concurrent.futures import Future
 from datetime import timedelta
@@ -12,6 +11,7 @@ import numpy as np
 
 from procguard.adapters.collective import RingProcessGroup
 from tests.adapters.ranks import GroupRanks
+from tests.harness.leaks import open_descriptors
 from tests.harness.waiting import DEADLINE_S
 
 
@@ -52,11 +52,4 @@ def is_closed_by_peer(client: socket.socket) -> bool:
 
 def sockets() -> set[int]:
     """Return the file descriptors of this process's open sockets."""
-    found = set()
-    for name in os.listdir("/proc/self/fd"):
-        try:
-            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
-                found.add(int(name))
-        except FileNotFoundError:
-            pass  # the descriptor that listdir() itself used
-    return found
+    return {number for number, target in open_descriptors() if target.startswith("socket:")}
