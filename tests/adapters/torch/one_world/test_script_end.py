@@ -11,12 +11,15 @@ from tests.adapters.torch.one_world.worlds import serving
 
 pytestmark = pytest.mark.slow
 HEAD = """
-import os, sys, torch
+import contextlib, os, sys, tempfile, torch
 from procguard import Checkpointer
 
 def lose_directory():
-    os.rename("run", "gone")
-    open("run", "w").close()
+    # A checkpoint that is being written in the background may create the directory again.
+    while not os.path.isfile("run"):
+        os.rename("run", tempfile.mkdtemp(dir="."))
+        with contextlib.suppress(IsADirectoryError):
+            open("run", "w").close()
 
 model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(7, 1))
 optimizer = torch.optim.SGD(model.parameters())
