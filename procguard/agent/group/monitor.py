@@ -157,6 +157,7 @@ class WorkerMonitor:
         if hang.is_report_only:
             if hang.why:
                 _log.warning("%s", text)
+                self.investigator.request_stacks({rank: self._state.pids[rank]})
             return None
         self.reporter.hung(text, "", [self._state.group.workers[rank].global_rank])
         self._state.mark_hung(rank, hang.why, timer_expired=hang.timer is not None)

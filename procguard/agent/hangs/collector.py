@@ -97,7 +97,7 @@ class Collector:
         A blocked process may be sent a signal that makes it dump its stack. If ``dump_busy_stacks`` is True,
         busy processes are signaled too, at the risk of crashing them.
         """
-        states = self._query(pids, dump_busy_stacks)
+        states = self.query(pids, dump_busy_stacks)
         # A failure would have ended the round, so a worker that has already exited has succeeded.
         for local_rank in self._empty_states.keys() - pids.keys():
             state = probe.final_state(self._hook, local_rank, self._empty_states[local_rank])
@@ -129,7 +129,7 @@ class Collector:
             return
         self._is_stopping = True
         self._stopped_for_hang = is_stalled
-        fresh = self._query({rank: pid for rank, pid in pids.items() if not self._was_waiting(rank)}, True)
+        fresh = self.query({rank: pid for rank, pid in pids.items() if not self._was_waiting(rank)}, True)
         with self._lock:
             self._states = {
                 **self._states,
@@ -214,7 +214,8 @@ class Collector:
             and state.is_waiting
         )
 
-    def _query(self, pids: Mapping[int, int], dump_busy_stacks: bool) -> dict[int, RankState]:
+    def query(self, pids: Mapping[int, int], dump_busy_stacks: bool) -> dict[int, RankState]:
+        """Return the states of the running workers, without keeping them as evidence."""
         if not (pids and self._hook.diagnosis_enabled):
             return {rank: self._empty_states[rank] for rank in pids}
         with ThreadPoolExecutor(PROBES_MAX, "procguard-probe") as pool:

@@ -17,11 +17,11 @@ from concurrent.futures import Future
 from functools import partial
 from typing import NamedTuple
 
-from procguard.agent.hangs.collector import OTHER_NODES_TIMEOUT_S, Collector, ExchangeFn
+from procguard.agent.hangs.collector import OTHER_NODES_TIMEOUT_S, PROBES_MAX, Collector, ExchangeFn
 from procguard.agent.hangs.deadlocks import Deadlock
 from procguard.agent.hangs.detector import ProgressAlert
 from procguard.agent.hangs.evidence import BrokenLinks, RankState
-from procguard.agent.hangs.liveness import Hang, SharedDetector, stacks_of
+from procguard.agent.hangs.liveness import Hang, SharedDetector, stacks_of, stacks_without_signal
 from procguard.agent.hangs.positions import positions
 from procguard.agent.hangs.wording import grouped_stacks
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
@@ -132,11 +132,19 @@ class Investigator:
         restart.
         """
         if self._collector and kind.is_worker_failure:
+            is_stalled = kind is CancelKind.WORKERS_HUNG
+            if is_stalled and self._hangs.is_enforced and not self._has_failed:
+                self._dump_workers_without_hook(pids)
             self._has_failed = True
             self._collector.capture_before_stop(
-                {} if kind is CancelKind.WORKER_KILLED else pids, is_stalled=kind is CancelKind.WORKERS_HUNG
+                {} if kind is CancelKind.WORKER_KILLED else pids, is_stalled=is_stalled
             )
             self._thread.call(self._collector.publish_states)
+
+    def request_stacks(self, pids: Mapping[int, int]) -> None:
+        """Have the agent save the stacks of workers that continue to run."""
+        if collector := self._collector:
+            self._thread.call(lambda: self._post_stacks(collector.query(pids, dump_busy_stacks=False), pids))
 
     def record_exits(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
         if self._collector:
@@ -204,6 +212,7 @@ class Investigator:
         collector.publish_states()
         has_progress_timeout = self._hangs.is_enforced
         if alert.is_early and alert.expects_progress and has_progress_timeout:
+            # Another node's timeout may expire first, and end these workers.
             self._post_stacks(states, pids)
         if alert.is_early or not pids:
             return
@@ -220,12 +229,20 @@ class Investigator:
 
     @DIAGNOSIS.function()
     def _post_stacks(self, states: Mapping[int, RankState], pids: Mapping[int, int]) -> None:
-        """Have the agent save the stacks now, before any node's timeout kills its workers."""
         for local_rank, pid in pids.items():
-            # faulthandler can crash a worker in which another thread runs, as the hook's does just now.
-            threads = stacks_of(pid, may_signal=not states[local_rank].stack)
-            stacks = f"{grouped_stacks([states[local_rank]])}\n\n{threads}".lstrip()
+            stacks = f"{grouped_stacks([states[local_rank]])}\n\n{stacks_without_signal(pid)}".lstrip()
             self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
+
+    @DIAGNOSIS.function()
+    def _dump_workers_without_hook(self, pids: Mapping[int, int]) -> None:
+        """Signal the workers for their stacks, which is safe only because they are about to be terminated."""
+        hook = self._hook
+        unseen = [
+            pid for rank, pid in pids.items() if not (hook.diagnosis_enabled and hook.sockets_by_pid(rank))
+        ]
+        with futures.ThreadPoolExecutor(PROBES_MAX, "procguard-probe") as pool:
+            for pid, stacks in zip(unseen, pool.map(stacks_of, unseen), strict=True):
+                self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
 
     @DIAGNOSIS.function(even_if_off=True)
     def _warn(self, alert: ProgressAlert, diagnosis: Diagnosis) -> None:

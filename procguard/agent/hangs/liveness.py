@@ -213,7 +213,9 @@ class Liveness:
                 detector.poll(proc.state_of, reports_lost=reports_lost)
         for timer in self._timers.take_expired(time.time()):
             why = f"hung: its timer {timer.scope!r} expired {time.time() - timer.expires_at:.1f} s ago"
-            self._on_hang(Hang(timer.pid, why, timer, stacks_of(timer.pid), is_report_only=timer.signal <= 0))
+            is_report_only = timer.signal <= 0
+            stacks = stacks_without_signal(timer.pid) if is_report_only else stacks_of(timer.pid)
+            self._on_hang(Hang(timer.pid, why, timer, stacks, is_report_only))
         self._next_timer_in_s = self._timers.next_deadline() - time.time()
         self._loop.call_at("poll", min(self._poll_at, now + self._next_timer_in_s), lambda: None)
 
@@ -241,12 +243,23 @@ class Liveness:
 
 
 @DIAGNOSIS.function(otherwise="")
-def stacks_of(pid: int, *, may_signal: bool = True) -> str:
-    """Return a stack dump from py-spy or faulthandler, falling back to the thread states in ``/proc``."""
-    if not may_signal:
-        return take_stacks(pid).text or json.dumps(threads(pid), indent=1)
+def stacks_of(pid: int, *, may_use_console: bool = True) -> str:
+    """Return a stack dump from py-spy or faulthandler, falling back to the thread states in ``/proc``.
+
+    Call this only for a worker that is about to be terminated. faulthandler reads the frames of threads that
+    are running, which can crash the process.
+    """
+    with suppress(OSError):  # faulthandler writes to the process's stderr
+        if not may_use_console and os.path.samestat(os.stat(f"/proc/{pid}/fd/2"), os.fstat(2)):
+            return stacks_without_signal(pid)
     found = take_stacks(pid, [(pid, STACK_SIGNAL)])
     return found.text or f"({found.by})\n{json.dumps(threads(pid), indent=1)}"
+
+
+@DIAGNOSIS.function(otherwise="")
+def stacks_without_signal(pid: int) -> str:
+    """Like ``stacks_of``, but without faulthandler, and therefore safe for a worker that may continue."""
+    return take_stacks(pid).text or json.dumps(threads(pid), indent=1)
 
 
 def _make_pipe(path: Path) -> tuple[Path, int]:
