@@ -146,7 +146,7 @@ class AccountReport(NamedTuple):
     """Whether this is the launcher's final report, after which the lighthouse forgets it."""
 
 
-@optional_fields()
+@optional_fields("has_uninformed")
 class AccountReceipt(NamedTuple):
     """The lighthouse's answer to the ``AccountReport`` with the same ``serial``."""
 
@@ -162,3 +162,5 @@ class AccountReceipt(NamedTuple):
     has_webhook: bool = False
     http_port: UInt63 = 0
     """The port of the lighthouse's own dashboard, or 0."""
+    has_uninformed: bool = False
+    """Whether the end was posted, but another launcher has yet to learn that from this lighthouse."""

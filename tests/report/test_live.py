@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -186,7 +187,7 @@ def test_no_error_shows_an_invalid_webhook_url(caplog):
 def posting(monkeypatch):
     """A reporter at step 30, whose lighthouse and webhook can be unreachable."""
     world, arbiter = World(), Arbiter()
-    node = SimpleNamespace(world=world, posts=[], has_lighthouse=True, has_webhook=True)
+    node = SimpleNamespace(world=world, arbiter=arbiter, posts=[], has_lighthouse=True, has_webhook=True)
 
     def send(event, on_done):
         node.posts += [event["event"]] * node.has_webhook
@@ -213,9 +214,29 @@ def posting(monkeypatch):
     )
     reporter = publisher.Publisher(settings("--webhook-url=http://127.0.0.1/"), console)
     reporter._recorder, node.wait = Mock(current=lambda: world.journal.record), wait
+    node.publisher = reporter
     world.train(1, 30)
     wait(1)
     return node
+
+
+@pytest.mark.parametrize(("other_reports_s", "exits_s"), [(0.5, 0.5), (inf, publisher.OTHERS_LEARN_S)])
+def test_the_lighthouse_runs_until_a_slower_node_knows_that_the_end_was_posted(
+    posting, other_reports_s, exits_s
+):
+    began_at = posting.world.now
+
+    def sleep(seconds):
+        posting.world.now += seconds
+        if posting.world.now - began_at >= other_reports_s:
+            assert END in posting.arbiter.report("other").delivered
+
+    publisher.time.sleep = sleep
+    posting.arbiter.report("other")
+    posting.publisher.finish(None, "finished")
+    posting.publisher._publish_end()
+    assert posting.posts == ["job_finished"]
+    assert posting.world.now - began_at == pytest.approx(exits_s, abs=2 * publisher.LAST_INTERVAL_S)
 
 
 def test_a_node_that_cannot_reach_the_lighthouse_posts_one_stall(posting):

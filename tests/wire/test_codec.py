@@ -21,6 +21,7 @@ from msgspec import Meta
 from procguard.adapters.torchft.messages import MANAGER
 from procguard.errors import ProtocolError
 from procguard.wire import messages as wire
+from procguard.wire.account_messages import AccountReceipt
 from procguard.wire.codec import WIRE, Codec, decode, encode
 from procguard.wire.diagnosis_messages import SavedState, Vitals
 from procguard.wire.feed_messages import FeedAnswer, FeedEvent, FeedRequest
@@ -503,6 +504,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         FeedEvent: {"cause": None, "min_replicas": 0},
         FeedRequest: {"lighthouse_host": "", "account": None},
         FeedAnswer: {"server": None, "receipt": None},
+        AccountReceipt: {"has_uninformed": False},
         CancelCause: {"shared_cause": ""},
         NodeListAnswer: {"is_other_job": False, "stop_request": "", "nodes": (), "spares": ()},
         LaunchStatus: {"remarks": ()},

@@ -49,6 +49,7 @@ class _Launcher:
     is_leaving: bool = False
     ended_by: str = ""
     """The launcher that has reported the end of this one's launch. A relaunch has its own end."""
+    knows_end: bool = False
 
 
 class _Senders(NamedTuple):
@@ -137,6 +138,7 @@ class Accounts:
                 job.account = report.account
                 job.account_at = now
             granted = [alert.key for alert in report.alerts if self._grant(job, token, alert, report)]
+        launcher.knows_end = bool(launcher.ended_by)  # from this receipt
         delivered = [*islice(reversed(job.delivered), KEYS_MAX - 1)][::-1]
         receipt = AccountReceipt(
             report.serial,
@@ -149,6 +151,8 @@ class Accounts:
             account=job.account.aged(now - job.account_at) if job.account and report.wants_account else None,
             has_webhook=bool(self._options.webhook),
             http_port=self._options.http_port,
+            has_uninformed=launcher.knows_end
+            and any(other.ended_by and not other.knows_end for other in job.launchers.values()),
         )
         if report.is_last:
             del job.launchers[token]

@@ -48,6 +48,8 @@ INTERVAL_S = 0.5
 LAST_INTERVAL_S = 0.1
 OTHERS_LEAVE_S = 1.5
 """How long a stopped reporter waits to learn whether the other nodes were stopped as well."""
+OTHERS_LEARN_S = 1.5
+"""How long a launcher waits for the other nodes to learn that the end was posted."""
 END_WAIT_S = WRITER_SILENT_S + 2.0
 """How long the other nodes wait for the reporter to post the end, in case it was lost just before."""
 
@@ -237,7 +239,7 @@ class Publisher:
             self._recorder = recorder or self._recorder
             self._outcome = outcome
             self._finished.set()
-            self._thread.join(END_WAIT_S + 4 * ANSWER_S)
+            self._thread.join(END_WAIT_S + OTHERS_LEARN_S + 4 * ANSWER_S)
 
     def _publish_end(self) -> None:
         """Have the job's end posted once, unless the job continues without this node.
@@ -254,6 +256,7 @@ class Publisher:
             has_job_ended |= receipt.are_all_leaving
             limit_s = self._exit_delay_s(receipt, has_job_ended=has_job_ended)
             if END in self._outbox.done or waited_s >= limit_s:
+                self._await_uninformed(receipt)
                 self._sign_off()
                 return
             time.sleep(LAST_INTERVAL_S)
@@ -268,6 +271,15 @@ class Publisher:
         if has_job_ended:
             return END_WAIT_S
         return OTHERS_LEAVE_S if receipt.is_reporter else 0.0
+
+    def _await_uninformed(self, receipt: AccountReceipt | None) -> None:
+        """Keep the lighthouse running, or a slower node would start another and post the end again."""
+        if self._lighthouse.is_separate or not self._outbox.has_webhook:
+            return
+        deadline = time.monotonic() + OTHERS_LEARN_S
+        while receipt and receipt.has_uninformed and time.monotonic() < deadline:
+            time.sleep(LAST_INTERVAL_S)
+            receipt = self._publish(self._outcome)
 
     def _sign_off(self) -> None:
         # Posts that are only queued count as delivered, so that no other node repeats them.
