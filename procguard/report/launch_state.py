@@ -58,6 +58,8 @@ class LaunchState:
         """The step from which a stopped job resumes. The steps from there to ``reached_step`` are lost."""
         self.server: tuple[str, str] | None = None
         """The token and host of the launcher that runs the lighthouse."""
+        self.departed: set[str] = set()
+        """The tokens of the other launchers that have left on request."""
 
         # How far this launcher has come.
         self.outcome: Outcome | None = None
@@ -93,7 +95,8 @@ class LaunchState:
     def _add_ending(self, copy: LaunchRecord, ended_at: float) -> None:
         """Make the corrections that assume that no further event follows."""
         # After the last step, no quorum forms that would reveal the loss of the lighthouse's node.
-        if self.outcome == "finished":
+        has_server_left = copy.server is not None and copy.server[0] in self.departed
+        if self.outcome == "finished" and not has_server_left:
             corrections.add_lost_server(copy, self.server, self.reached_step)
         self.add_node_events(copy, is_final=True)
         corrections.set_final_step(copy, self.reached_step, self.saved_step, ended_at)

@@ -105,6 +105,8 @@ class NodeEvent(Struct, frozen=True):
     attempt: Text
     launched_at: Time
     """When the node's launcher started."""
+    token: Text = ""
+    """The ID of that launcher. Earlier releases omit it."""
 
 
 class Origin(Struct, frozen=True):

@@ -221,7 +221,14 @@ class Recorder:
         with self._launch.lock:
             own = self._launch.builder.record
             event = NodeEvent(
-                kind, self._launch.now(), safe.hosts, safe.text, own.step, own.attempt, self._launch.began_at
+                kind,
+                self._launch.now(),
+                safe.hosts,
+                safe.text,
+                own.step,
+                own.attempt,
+                self._launch.began_at,
+                self._token,
             )
             if kind == "failure":
                 self._launch.node_events.append(event)

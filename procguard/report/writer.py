@@ -227,6 +227,7 @@ class RecordWriter:
         # Nodes that share this host cannot be told apart, so one's departure must not excuse another's loss.
         own = "departure", (socket.gethostname(),)
         with self._launch.lock:
+            self._launch.departed.update(event.token for event in events if event.kind == "departure")
             self._launch.node_events.extend(event for event in events if (event.kind, event.hosts) != own)
             self._launch.add_node_events(self._launch.builder.record, is_final=False)
 
