@@ -52,7 +52,7 @@ def test_a_failing_ddp_script_gives_the_same_output_and_error_file_as_under_torc
         assert "ValueError: rank 1 failed on request" in finished.stderr
         message = json.loads(path.read_text())["message"]
         error = message["message"], message["errorCode"], message["extraInfo"]["py_callstack"]
-        assert error[:2] == ("ValueError: rank 1 failed on request", 1)
+        assert error[:2] == ("ValueError: rank 1 failed on request", 1), f"{launcher}: {finished.stderr}"
         assert re.search(r'train_ddp\.py", line \d+, in main', error[2])
         found.append((sorted(finished.stdout.splitlines()), error))
     under_torchrun, under_procguard = found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 
@@ -11,10 +12,7 @@ from torch.distributed.elastic.multiprocessing.errors import record
 from torch.nn.parallel import DistributedDataParallel
 
 
-@record
-def main() -> None:
-    dist.init_process_group("gloo")
-    rank, size = dist.get_rank(), dist.get_world_size()
+def train(rank: int) -> float:
     torch.manual_seed(0)
     model = DistributedDataParallel(torch.nn.Linear(4, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -24,13 +22,21 @@ def main() -> None:
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
+    return model.module.weight.sum().item()
+
+
+@record
+def main() -> None:
+    dist.init_process_group("gloo")
+    rank, size = dist.get_rank(), dist.get_world_size()
+    weights = train(rank)
     total = torch.tensor([float(rank + 1)])
     dist.all_reduce(total)
-    weights = model.module.weight.sum().item()
     sys.stdout.write(
         f"rank {rank} of {size}: sum {total.item():.0f}, weights {weights:.5f}, {sys.argv[1:]}\n"
     )
     dist.barrier()  # Otherwise a failure could stop the other ranks before they print their result.
+    gc.collect()  # If the DDP model outlives the group, PyTorch can deadlock when it frees the model.
     dist.destroy_process_group()
     if os.environ["RANK"] in sys.argv[1:]:
         raise ValueError(f"rank {rank} failed on request")
