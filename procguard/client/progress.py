@@ -16,7 +16,6 @@ each Manager's *phase*, such as computing or healing.
 
 from __future__ import annotations
 
-import _thread
 import atexit
 import faulthandler
 import logging
@@ -31,6 +30,7 @@ from functools import lru_cache
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+from procguard.containment.hidden_threads import start_hidden_thread
 from procguard.containment.parts import HANG_DETECTION
 from procguard.env import TrainerSettings, WorkerSettings
 from procguard.errors import ConfigError
@@ -263,7 +263,7 @@ class Reporter:
     def start_thread(self) -> None:
         if (self._has_guard or self.channel.has_supervisor) and not self._has_thread:
             self._has_thread = True
-            _thread.start_new_thread(self._run, ())  # not a Thread, so that user code cannot join it
+            start_hidden_thread(self._run)
 
     @HANG_DETECTION.function(even_if_off=True)
     def tick(self) -> None:

@@ -8,7 +8,6 @@ modules a warm restart should preload.
 
 from __future__ import annotations
 
-import _thread
 import json
 import os
 import select
@@ -24,9 +23,9 @@ from .inspector import Inspector
 from .wait_counts import WaitCounts
 
 if TYPE_CHECKING:
-    from procguard.containment import parts
+    from procguard.containment import hidden_threads, parts
 else:
-    from . import parts
+    from . import hidden_threads, parts
 
 REQUEST_TIMEOUT_S = 5.0
 
@@ -54,11 +53,10 @@ class Monitor:
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()
-        # Use _thread, because some scripts join every thread in threading.enumerate(). Block all signals in
-        # the new thread, so that they are delivered to the script's threads.
+        # Block all signals in the new thread, so that they are delivered to the script's threads.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
-            _thread.start_new_thread(self._serve, (fd,))
+            hidden_threads.start_hidden_thread(self._serve, fd)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
