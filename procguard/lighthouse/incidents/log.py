@@ -261,7 +261,8 @@ class IncidentLog:
         steps = max(discarded_steps, self._committed_step - step)
         # A rollback loses all training since the job first reached ``step``.
         if step < self._committed_step:
-            seconds = self._productive_s(now) - self._times.seconds_at(step)
+            # That time may already count as lost, if a replica was waiting for a quorum in the meantime.
+            seconds = max(0.0, self._productive_s(now) - self._times.seconds_at(step))
         # The step was discarded, and no member of the new quorum has committed it.
         elif self._discarded_step == step:
             seconds = now - self._progress_at
