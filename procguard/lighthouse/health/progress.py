@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from procguard.system.progress import WARMUP_STEPS, StepTimeEstimator
+from procguard.wire.messages import capped
 from procguard.wire.snapshot_messages import ThroughputSample
 
 STALL_FLOOR_S = 10.0
@@ -44,7 +45,7 @@ class History:
             self._start = now, commits
         started_at, commits_at_start = self._start
         duration_s = now - started_at
-        steps = commits - commits_at_start
+        steps = capped(commits - commits_at_start)
         # Extend an interval that is shorter than a slow step, which would otherwise show a throughput of 0.
         if duration_s < self._width_s or (not steps and duration_s < 2 * step_s):
             return
@@ -53,7 +54,7 @@ class History:
         if len(self._intervals) >= HISTORY_MAX:
             self._width_s *= 2
             self._intervals = [
-                _Interval(b.end, a.duration_s + b.duration_s, a.steps + b.steps, b.replicas)
+                _Interval(b.end, a.duration_s + b.duration_s, capped(a.steps + b.steps), b.replicas)
                 for a, b in zip(self._intervals[::2], self._intervals[1::2], strict=True)
             ]
 

@@ -32,7 +32,7 @@ from dataclasses import dataclass
 
 from procguard.lighthouse.incidents.cost import total_cost
 from procguard.lighthouse.incidents.step_times import StepTimes
-from procguard.wire.messages import CauseKind, Incarnation, Notice, Participant, Quorum, QuorumClaim
+from procguard.wire.messages import CauseKind, Incarnation, Notice, Participant, Quorum, QuorumClaim, capped
 from procguard.wire.snapshot_messages import CostView, IncidentView
 
 INCIDENTS_MAX = 200
@@ -86,7 +86,7 @@ class Incident:
             self._since_notification(self.quorum_at),
             self._since_notification(self.step_at),
             self.next_step,
-            self.steps_lost,
+            capped(self.steps_lost),
             self.seconds_lost + pending_s,
             self._since_notification(self.healed_at),
             self.healed_steps,
@@ -243,7 +243,9 @@ class IncidentLog:
             return
         for incident in self._unhealed.pop(replica_id, ()):
             incident.healed_at = now
-            incident.healed_steps = self._executed_at_last_quorum + 1 - incident.executed_at_first_quorum
+            incident.healed_steps = capped(
+                self._executed_at_last_quorum + 1 - incident.executed_at_first_quorum
+            )
         for incident in self._open:
             if incident.quorum_at is not None:
                 incident.step_at = now
@@ -334,7 +336,7 @@ class IncidentLog:
         return total_cost(
             failures=self._failures,
             departures=self._departures,
-            steps_lost=self._steps_lost,
+            steps_lost=capped(self._steps_lost),
             settled_s=self._seconds_lost,
             observed_s=self._observed_so_far_s(now),
             pending_s=pending_s,

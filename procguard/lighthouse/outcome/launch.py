@@ -17,7 +17,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from procguard.lighthouse.incidents.feed import Feed
 from procguard.lighthouse.outcome.record import JobRecord, awaits_main
-from procguard.wire.messages import LeaveReason
+from procguard.wire.messages import LeaveReason, capped
 from procguard.wire.outcome_messages import OutcomeView
 
 LAUNCHER_SILENCE_S = 15.0
@@ -166,7 +166,7 @@ class Launch(Generic[M]):
         step and is requesting a quorum, because the request proves that the peer is not hung.
         """
         peers = [peer for peer in self.holders.values() if peer is not member and peer.is_healthy]
-        return max([peer.step + 1 if peer.is_requesting else peer.step for peer in peers], default=0)
+        return max([capped(peer.step + 1) if peer.is_requesting else peer.step for peer in peers], default=0)
 
     def may_lose_state_without(self, member: M) -> bool:
         """Return whether killing ``member`` could destroy the only copy of the newest training state.

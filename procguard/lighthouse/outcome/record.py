@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from procguard.exit_codes import DONE, FAILED, STOPPED
-from procguard.wire.messages import LeaveReason, clipped
+from procguard.wire.messages import LeaveReason, capped, clipped
 from procguard.wire.outcome_messages import Departure, GroupReport, JobOutcome, OutcomeView
 
 GROUPS_KEPT_MAX = 10_000
@@ -246,7 +246,7 @@ class JobRecord:
             self.outcome(is_running=is_running),
             self.step,
             self.is_final,
-            self.lost_steps,
+            capped(self.lost_steps),
             self.last_rollback,
             tuple(decisive[:DEPARTURES_SHOWN_MAX]),
         )

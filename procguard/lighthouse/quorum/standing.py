@@ -21,7 +21,7 @@ from collections import deque
 from math import inf
 from typing import NamedTuple
 
-from procguard.wire.messages import CauseKind, Incarnation, QuorumClaim, Regroup, Settings
+from procguard.wire.messages import CauseKind, Incarnation, QuorumClaim, Regroup, Settings, capped
 
 STEP_SAMPLES_MIN = 4
 """The minimum number of samples to keep for estimating the step time."""
@@ -156,7 +156,7 @@ class StandingQuorum:
         self.observe_step(step, now)
         if now - self._steps[0].first_seen_at < OBSERVATION_WINDOW_S:
             return None
-        return self._invalidate(step + 1 + self._steps_until_notified(now), now)
+        return self._invalidate(capped(step + 1 + self._steps_until_notified(now)), now)
 
     def _invalidate(self, at_step: int, now: float, *, is_over: bool = False) -> Regroup:
         self.regroup = Regroup(self.quorum_id, self.formation, at_step, is_over)

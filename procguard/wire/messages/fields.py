@@ -22,9 +22,10 @@ NAMES_SHOWN_MAX = 6
 """Lists of replica names in status and error messages are truncated to this length."""
 QUORUM_NUMBER_BITS = 21
 EPOCH_MAX = (1 << (63 - QUORUM_NUMBER_BITS)) - 1
+_UINT63_MAX = (1 << 63) - 1
 
 
-UInt63 = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+UInt63 = Annotated[int, Meta(ge=0, le=_UINT63_MAX)]
 Seconds = Annotated[float, Meta(ge=0, le=sys.float_info.max)]
 """Always finite: the upper bound rejects infinity, and the lower bound rejects NaN."""
 Fraction = Annotated[float, Meta(ge=0, le=1)]
@@ -64,6 +65,11 @@ def optional_fields(*names: str) -> Callable[[type[R]], type[R]]:
 def clipped(text: str, length_max: int = TEXT_MAX) -> str:
     """Truncate ``text`` and replace any characters that cannot be encoded as UTF-8."""
     return text[:length_max].encode(errors="replace").decode()
+
+
+def capped(number: int) -> int:
+    """Limit a number that is computed from a peer's ``UInt63`` values, so that receivers can decode it."""
+    return min(number, _UINT63_MAX)
 
 
 class Incarnation(NamedTuple):
