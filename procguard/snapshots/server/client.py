@@ -83,6 +83,11 @@ class SnapshotClient:
 
     def announce_directory(self, directory: Location, superseded: Sequence[Location] = ()) -> None:
         messages.send(self._socket, Request(str(directory), ranks=0, supersedes=list(map(str, superseded))))
+        if superseded:
+            # Wait until the server has handled the request, which it shows by closing the connection. If the
+            # worker's next request overtook this one, the server would report these directories as abandoned.
+            self._socket.shutdown(socket.SHUT_WR)
+            self._socket.recv(1)
 
     def request_save(self, is_wanted: bool) -> None:
         """Have the launcher write this node's newest snapshot to disk, or withdraw that request."""

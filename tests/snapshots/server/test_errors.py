@@ -16,7 +16,7 @@ from procguard.snapshots.directory import CheckpointDirectory
 from procguard.snapshots.format import Chunk, Job, Part
 from procguard.snapshots.mirrors.service import MirrorService
 from procguard.snapshots.server import messages, writer
-from procguard.snapshots.server.client import SnapshotClient
+from procguard.snapshots.server.client import SnapshotClient, announce_directory
 from procguard.snapshots.server.core import SnapshotServer
 from procguard.snapshots.server.messages import SOCKET_ENV_VAR, Greeting, Request, ServerUpdate, WorkerUpdate
 from procguard.snapshots.server.store import SnapshotStore
@@ -232,3 +232,28 @@ def test_the_names_of_release_13b36b59_can_be_imported():
         "POLL_S",
     }
     assert vars(keeper).keys() >= {*constants, "announce_directory"}
+
+
+def test_a_slow_server_does_not_warn_about_a_training_that_the_script_has_moved_past(
+    node, monkeypatch, caplog
+):
+    """Each request has its own thread, so a later one could overtake the one that retires the training."""
+    has_returned = threading.Event()
+    has_retired = threading.Event()
+    retire = SnapshotStore.retire
+
+    def retire_late(store, path):
+        has_returned.wait(0.5)
+        has_snapshots = retire(store, path)
+        has_retired.set()
+        return has_snapshots
+
+    monkeypatch.setattr(SnapshotStore, "retire", retire_late)
+    monkeypatch.setenv(SOCKET_ENV_VAR, node.path)
+    node.server._store.record_restart()
+    following = node.directory / "training-2"
+    announce_directory(following, [node.directory])
+    node.start_worker(following)
+    has_returned.set()
+    assert has_retired.wait(DEADLINE_S)
+    assert "Choose a name" not in caplog.text
