@@ -263,7 +263,7 @@ class IncidentLog:
         steps = max(discarded_steps, self._committed_step - step)
         # A rollback loses all training since the job first reached ``step``.
         if step < self._committed_step:
-            # That time may already count as lost, if a replica was waiting for a quorum in the meantime.
+            # Rounding can take this difference below zero, and clients reject a negative time.
             seconds = max(0.0, self._productive_s(now) - self._times.seconds_at(step))
         # The step was discarded, and no member of the new quorum has committed it.
         elif self._discarded_step == step:
@@ -279,7 +279,8 @@ class IncidentLog:
 
     def _idle_s(self, now: float) -> float:
         """Return how long the members have been without a usable quorum."""
-        since = self._progress_at if self._requested_at is None else self._requested_at
+        # Another replica can report a commit after the request, and the job has trained until then.
+        since = max(self._progress_at, self._requested_at or 0.0)
         return max(0.0, self._last_active_at(now) - since)
 
     def _last_active_at(self, now: float) -> float:

@@ -393,20 +393,22 @@ def test_a_replica_that_resumes_ahead_of_a_restarted_lighthouse_gives_no_negativ
     assert min(each for each in log.cost(35.0) if each is not None) >= 0
 
 
-def test_a_rollback_into_time_that_is_already_counted_as_lost_gives_no_negative_loss():
-    """Clients reject a status with a negative time."""
+def test_a_wait_for_a_quorum_is_not_lost_time_while_another_replica_commits():
+    """Counting it would also give a later rollback into those steps a negative time, which clients reject."""
     scenario = training("a", "b")
     scenario.request_quorum("a", step=4)
-    for step in (5, 6):  # a's wait will count as lost, although b reports commits during it
+    for step in (5, 6):
         scenario.trainer("b").step = step
         scenario.advance(STEP_S)
     with scenario.one_batch():
         scenario.kill("b")
         scenario.join("b")
         scenario.request_quorum("b", step=6)
+    assert incident(scenario).seconds_lost == pytest.approx(STEP_S - INTERVAL_S), "since step 6 was reported"
+
     scenario.kill("b")
     settled_s = cost(scenario).seconds_settled
     scenario.request_quorum("a", step=5, commit_failures=1)
     assert (incident(scenario).replica_id, incident(scenario).steps_lost) == ("b", 1)
-    assert incident(scenario).seconds_lost == 0.0
-    assert cost(scenario).seconds_settled == settled_s
+    assert incident(scenario).seconds_lost == pytest.approx(STEP_S)
+    assert cost(scenario).seconds_settled == pytest.approx(settled_s + STEP_S)
