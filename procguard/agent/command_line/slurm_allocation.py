@@ -9,7 +9,7 @@ cancels the job if all of the following hold:
 1. This node has released the *lease*, the file in the checkpoint directory that the lighthouse's host keeps
    renewing (see ``agent.discovery.hosting``).
 2. The first node has left no recent *exit note*, a file that its task writes when it exits.
-3. ``srun`` is unreachable.
+3. ``srun`` is unreachable, or Slurm has reported the loss of the first node.
 4. No other launcher takes over the lease, so this one was the last.
 5. Slurm still lists the job as a running batch job.
 """
@@ -31,8 +31,10 @@ from procguard.agent.discovery.hosting import LAPSED_S, RENEW_S
 from procguard.agent.link import STDERR_FD, STDOUT_FD
 from procguard.exit_codes import SIGNAL_BASE, STOPPED
 from procguard.lighthouse.lease import RECORD_BYTES_MAX, read_lease
+from procguard.process.stop_signals import stop_signals
 from procguard.snapshots.storage.interface import Storage
 from procguard.snapshots.storage.locations import locate, storage_at
+from procguard.system.signals import PREEMPTION_SIGNALS
 from procguard.wire.lease_record import LEASE_DIRECTORY
 
 _log = logging.getLogger(__name__)
@@ -62,12 +64,14 @@ class Allocation:
         self._job = environment["SLURM_JOB_ID"]
         self._step = f"{self._job}.{environment['SLURM_STEP_ID']}.{environment.get('SLURM_RESTART_COUNT', 0)}"
         self._is_exiting = False
+        self._has_lost_first_node = False
 
     def why_job_cannot_continue(self) -> str:
         """Return why the job must be requeued now that its first node is lost, or an empty string.
 
         ``slurm.watch_first_node`` calls this during training, and does the requeuing.
         """
+        self._has_lost_first_node = True
         if self._directory is None:
             return "Pass --checkpoint-dir to continue without that node"
         # Tasks block once the output that slurmstepd cannot send to srun has filled its buffers.
@@ -84,11 +88,13 @@ class Allocation:
         if not self._check_directory_in_time():
             return
         try:
-            if self._is_srun_reachable() or self._is_lease_renewed():
-                return
-            # Never requeue a job that was canceled meanwhile.
-            if self._is_running_batch_job() and not self._is_srun_reachable():
-                self._end_allocation(exit_code)
+            # A repeated preemption signal would otherwise end the only task that can still requeue the job.
+            with stop_signals(lambda number: None, PREEMPTION_SIGNALS):
+                if self._is_srun_reachable() or self._is_lease_renewed():
+                    return
+                # Never requeue a job that was canceled meanwhile.
+                if self._is_running_batch_job() and not self._is_srun_reachable():
+                    self._end_allocation(exit_code)
         except (OSError, subprocess.SubprocessError) as error:
             _log.warning("Cannot end Slurm job %s, whose batch script was lost: %s", self._job, error)
 
@@ -140,6 +146,8 @@ class Allocation:
         return batch_flag != "0" and state == "RUNNING"
 
     def _is_srun_reachable(self) -> bool:
+        if self._has_lost_first_node:
+            return False  # another process may be listening on its port by now
         host = self._environment.get("SLURM_SRUN_COMM_HOST", "")
         port = self._environment.get("SLURM_SRUN_COMM_PORT", "")
         if not (host and port.isdecimal()):

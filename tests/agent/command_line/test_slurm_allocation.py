@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import subprocess
 from itertools import count
@@ -86,6 +87,25 @@ def test_a_task_leaves_the_job_alone_unless_it_is_the_last_of_a_running_job_with
     task.state = {"canceled": "1 COMPLETING", "interactive": "0 RUNNING"}.get(case, task.state)
     task.allocation().finish(143)
     assert task.commands == []
+
+
+def test_another_process_at_sruns_port_does_not_hide_a_loss_that_slurm_has_reported(task):
+    allocation = task.allocation()
+    allocation.why_job_cannot_continue()
+    task.srun.listen()
+    allocation.finish(143)
+    assert task.commands == [REQUEUE]
+
+
+def test_a_repeated_preemption_signal_does_not_interrupt_the_wait_before_the_requeue(task, request):
+    def exit_like_the_launcher(number, frame):
+        pytest.fail("the launcher has exited")
+
+    before = signal.signal(signal.SIGUSR1, exit_like_the_launcher)
+    request.addfinalizer(lambda: signal.signal(signal.SIGUSR1, before))
+    task.sleep = lambda seconds: signal.raise_signal(signal.SIGUSR1)
+    task.allocation().finish(143)
+    assert task.commands == [REQUEUE]
 
 
 def test_the_first_nodes_note_from_before_a_requeue_does_not_count(task):
