@@ -18,7 +18,22 @@ from tests.harness.waiting import DEADLINE_S, LONG_DEADLINE_S, until
 
 REPOSITORY = Path(__file__).parents[2]
 TAIL_CHARACTERS = 3000
-EVENT = re.compile(rb'{"event": .*}$', re.MULTILINE)
+EVENT_START = '{"event": '
+
+
+def events_in(line):
+    """Yield the events in a line, which may also hold the output of other threads or processes.
+
+    With unbuffered output, ``print`` writes its newline separately, so other text can precede the newline.
+    """
+    end = 0
+    while (start := line.find(EVENT_START, end)) >= 0:
+        try:
+            event, end = json.JSONDecoder().raw_decode(line, start)
+        except json.JSONDecodeError:
+            end = start + 1  # not JSON, such as the script's source in a traceback
+        else:
+            yield event
 
 
 class Process:
@@ -45,12 +60,13 @@ class Process:
 
     @property
     def events(self):
-        """The JSON objects that the process has printed as lines, with "event" as their first key."""
+        """The JSON objects that the process has printed, with "event" as their first key."""
         with suppress(FileNotFoundError), self.log.open("rb") as log:
             log.seek(self._parsed_bytes)
             lines, end, _ = log.read().rpartition(b"\n")
             self._parsed_bytes += len(lines + end)
-            self._events += map(json.loads, EVENT.findall(lines))
+            for line in lines.decode(errors="replace").split("\n"):
+                self._events += events_in(line)
         return self._events
 
     def events_of(self, event, **fields):
