@@ -249,6 +249,8 @@ class Member:
     provenance: Provenance | None = None
     """The launch, group name and attempt that the member has from its launcher."""
     launch: Launch[Member] | None = None
+    joined_during_training: bool = False
+    """Whether its launch had begun to train, and had not ended, when the member joined."""
     has_exited: bool = False
     """Whether a rank is known to have exited or left. Eviction alone does not imply this."""
     is_restarting: bool = False

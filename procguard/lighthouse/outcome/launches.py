@@ -92,6 +92,7 @@ class Launches:
         _replace_evicted(launch, member, is_new_process=is_new_process)
         if is_new_process:
             _record_new_process(launch, member)
+        member.joined_during_training = launch.has_trained and not launch.record.is_final
         self.assign(member, launch)
         job.launch = self.latest.get(job.job_id, launch)
 

@@ -9,7 +9,10 @@ for 100 steps. As the members of the last quorum, they are the launch's *holders
   a limited time in case A returns. It then forms, and 10 steps are reported as lost.
 - **Late replica.** B crashes at step 98, and A finishes, so the launch's record is *final*. When B has
   restarted, it is told not to train. If no launcher has started B, the user may instead be running the job
-  again, so B first waits for A to arrive and begin a new launch (see ``launches``).
+  again, so B first waits for A to arrive and begin a new launch (see ``launches``). It does not wait if it
+  had joined before A finished.
+- **Left behind.** As before, but B requests a quorum for step 98 only after A has begun a new launch at
+  step 0. B alone is told not to train, because A would otherwise heal from it.
 
 A request's ``round`` counts the requests of its process, so a value above 1 shows that the process has not
 just started. A member's ``provenance`` is what its launcher has told it, such as the launch ID.
@@ -30,6 +33,7 @@ from procguard.lighthouse.quorum.rules import MISSING_NAMED_MAX, Waiting
 from procguard.wire.messages import (
     NAMES_SHOWN_MAX,
     CauseKind,
+    Directive,
     Participant,
     Reason,
     clipped,
@@ -53,6 +57,9 @@ class QuorumStart(NamedTuple):
     reached_step: int = 0
     is_late: bool = False
     description: str = ""
+
+    def directive(self) -> Directive:
+        return Directive(lost_step=self.reached_step, is_late=self.is_late, loss=self.description)
 
 
 class QuorumGate:
@@ -93,17 +100,36 @@ class QuorumGate:
             return None
         return None if all(map(_is_ambiguous_arrival, members)) else self._rejection(job, launch, members)
 
+    def reject_left_behind(
+        self, job: Job, participants: Sequence[Participant]
+    ) -> list[tuple[Participant, QuorumStart]]:
+        """Reject the replicas of a finished launch from which the members of another launch would heal."""
+        members = [job.members[participant.replica_id] for participant in participants]
+        launches = [self._launch_of_member(job, member) for member in members]
+        if len(set(launches)) == 1:
+            return []
+        launch = self._launch_of_quorum(job, members)
+        step = max([each.step for each, own in zip(participants, launches, strict=True) if own is launch])
+        return [
+            (participant, self._rejection(job, own, [member]))
+            for participant, member, own in zip(participants, members, launches, strict=True)
+            if participant.step > step and own.record.finishers and _obey_rejection([member])
+        ]
+
+    def _launch_of_member(self, job: Job, member: Member) -> Launch[Member]:
+        # A new process without a launch ID was assigned only provisionally, and follows the latest launch.
+        is_tied = (member.provenance or NO_PROVENANCE).launch_id or _has_taken_part(member)
+        return member.launch if member.launch and is_tied else self._latest_launch(job)
+
+    def _latest_launch(self, job: Job) -> Launch[Member]:
+        return self._launches.latest.get(job.job_id) or self._launches.begin(job.job_id, None)
+
     def _launch_of_quorum(self, job: Job, members: Sequence[Member]) -> Launch[Member]:
         """Return the launch of the most advanced member, preferring launches that have not ended."""
-        latest = self._launches.latest.get(job.job_id) or self._launches.begin(job.job_id, None)
+        latest = self._latest_launch(job)
         steps: dict[Launch[Member], int] = {}
         for member in members:
-            # A new process without a launch ID was assigned only provisionally, and follows the latest
-            # launch.
-            is_tied = (member.provenance or NO_PROVENANCE).launch_id or (
-                member.request and member.request.round > 1
-            )
-            launch = member.launch if member.launch and is_tied else latest
+            launch = self._launch_of_member(job, member)
             steps[launch] = max(steps.get(launch, 0), member.step)
         if len(steps) == 1:
             return next(iter(steps))
@@ -234,11 +260,12 @@ def _obey_rejection(members: Sequence[Member]) -> bool:
 def _is_ambiguous_arrival(member: Member) -> bool:
     """Return whether a member of a finished job could be either a late starter or part of a new run."""
     origin = member.provenance or NO_PROVENANCE
-    return (
-        not (origin.launch_id or origin.is_restart)
-        and member.request is not None
-        and member.request.round <= 1
-    )
+    return not (origin.launch_id or origin.is_restart or _has_taken_part(member))
+
+
+def _has_taken_part(member: Member) -> bool:
+    """Return whether a member has seen its launch train, and so may have that launch's state."""
+    return member.joined_during_training or (member.request is not None and member.request.round > 1)
 
 
 def _may_return(member: Member, now: float) -> bool:

@@ -44,7 +44,6 @@ from procguard.wire.divergence import divergence_among
 from procguard.wire.messages import (
     Ack,
     AnswerWanted,
-    Directive,
     Divergence,
     Drain,
     Excluded,
@@ -273,6 +272,12 @@ class QuorumRequests:
 
     def _form_if_admitted(self, job: Job, outcome: Formed, conditions: Conditions, now: float) -> None:
         """Form the quorum that the rules allow, unless the health checks or the job's launch delay it."""
+        if rejections := self._gate.reject_left_behind(job, outcome.participants):
+            for participant, rejection in rejections:
+                self._reject_alone(job, participant, rejection, now)
+            job.join_timeout_expired = conditions.join_timeout_expired
+            self.decide(job, now)
+            return
         admitted = self._health.admit(job, outcome.participants, now)
         if isinstance(admitted, list):
             start = self._gate.admit_quorum(job, admitted, now)
@@ -298,6 +303,12 @@ class QuorumRequests:
                 self._form(job, Formed(participants, ()), rejection, now)
                 return
         self._set_waiting(job, waiting, now)
+
+    def _reject_alone(self, job: Job, participant: Participant, rejection: QuorumStart, now: float) -> None:
+        """Forbid one member to train, in a quorum of its own that does not become the job's last quorum."""
+        quorum_id = QuorumId(*self._ids.next())
+        self._answer(job, Quorum(quorum_id, job.job_id, (participant,), directive=rejection.directive()), now)
+        self._timers.stop(Timer.REQUEST, job.members[participant.replica_id])
 
     def answer_quarantined(self, job: Job, now: float) -> None:
         """Tell each quarantined (unhealthy) replica either to run a test step on its own or to exit."""
@@ -414,7 +425,7 @@ class QuorumRequests:
         directive = self._health.directive(job, participants)
         # Tell the members that the job had already reached a later step, or has ended (``is_late``).
         if start.reached_step or start.is_late:
-            directive = Directive(lost_step=start.reached_step, is_late=start.is_late, loss=start.description)
+            directive = start.directive()
         quorum = Quorum(quorum_id, job.job_id, participants, formation, lease_s, directive)
         self._health.on_quorum_formed(job, quorum, now)
         self._answer(job, quorum, now)

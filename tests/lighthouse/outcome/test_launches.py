@@ -9,7 +9,16 @@ from __future__ import annotations
 import pytest
 
 from procguard.wire.feed_messages import EventKind, FeedEvent, FeedRequest
-from procguard.wire.messages import Blocked, Cause, CauseKind, LeaveReason, Rejected, Rejoin, StopScope
+from procguard.wire.messages import (
+    Blocked,
+    Cause,
+    CauseKind,
+    LeaveReason,
+    Rejected,
+    Rejoin,
+    StepReport,
+    StopScope,
+)
 from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchReport, LaunchStatus
 from procguard.wire.snapshot_messages import MemberState
 from tests.lighthouse.outcome.launch_scenario import LaunchScenario
@@ -175,9 +184,10 @@ def test_a_late_replica_is_rejected_without_waiting_for_the_minimum_number_of_re
     assert (directive.is_late, directive.lost_step) == (True, 100)
 
 
-def test_a_replica_that_is_waiting_to_join_is_rejected_when_the_last_of_its_peers_finishes():
-    job = job_that_needs_two_replicas("first")
-    job.start("c", attempt=1)
+@pytest.mark.parametrize(("launch", "attempt"), [("first", 1), ("", 0)], ids=["by a launcher", "by hand"])
+def test_a_replica_that_is_waiting_to_join_is_rejected_when_the_last_of_its_peers_finishes(launch, attempt):
+    job = job_that_needs_two_replicas(launch)
+    job.start("c", launch=launch, attempt=attempt)
     job.finish("a")
     assert job.request("c", step=90) is None, "b may still need c for another step"
     job.finish("b")
@@ -196,6 +206,52 @@ def test_the_first_replica_of_a_second_run_waits_for_the_minimum_number_of_repli
     assert job.answer("c") is None
     job.start("a", launch=second)
     job.train("a", until=5)
+
+
+def job_that_ends_before_c_rejoins(min_replicas, launch=""):
+    """Return a job that has finished at step 100, and whose state at step 90 replica c has fetched."""
+    job = LaunchScenario(min_replicas=min_replicas)
+    serves = StepReport(serves_observers=True)
+    job.start("a", "b", launch=launch)
+    job.request_quorum("a", "b", step=89, report=serves)
+    job.start("c", launch=launch)
+    job.trainer("c").round = -1  # a client numbers this request 0, and its first regular one 1
+    job.request_quorum("c", report=StepReport(observes=True))
+    job.request_quorum("a", "b", step=90, report=serves)
+    assert [each.step for each in job.answer("c").participants] == [90, 90, 0]
+    job.train("a", "b", start=90, until=100)
+    job.finish("a")
+    job.finish("b")
+    return job
+
+
+@pytest.mark.parametrize("min_replicas", [1, 2])
+def test_a_replica_that_has_fetched_the_jobs_state_is_not_taken_for_the_start_of_a_second_run(min_replicas):
+    job = job_that_ends_before_c_rejoins(min_replicas)
+    directive = job.request("c", step=90).directive
+    assert (directive.is_late, directive.lost_step) == (True, 100)
+
+
+@pytest.mark.parametrize("launch", ["first", ""])
+@pytest.mark.parametrize("second_run_step", [0, 5])
+def test_a_second_run_does_not_heal_from_a_replica_that_is_left_over_from_the_first(launch, second_run_step):
+    job = job_that_ends_before_c_rejoins(min_replicas=2, launch=launch)
+    job.start("a", "b", launch=launch)
+    if second_run_step:
+        job.request_quorum("a", "b")
+        job.advance(JOIN_TIMEOUT_S + 1)  # the first quorum waits for c
+        job.train("a", "b", start=1, until=second_run_step)
+    with job.one_batch():
+        job.request_quorum("a", "b", step=second_run_step)
+        job.request_quorum("c", step=90)
+    directive = job.answer("c").directive
+    assert directive is not None and (directive.is_late, directive.lost_step) == (True, 100)
+
+    job.finish("c", LeaveReason.FAILED)
+    job.advance(1.0)
+    steps = {each.replica_id: each.step for each in job.answer("a").participants}
+    assert steps == {"a": second_run_step, "b": second_run_step}
+    assert job.outcome[:4] == (JobOutcome.RUNNING, second_run_step, False, 0)
 
 
 def test_a_rollback_reports_the_lost_steps_and_their_cause():
