@@ -254,6 +254,21 @@ def test_a_second_run_does_not_heal_from_a_replica_that_is_left_over_from_the_fi
     assert job.outcome[:4] == (JobOutcome.RUNNING, second_run_step, False, 0)
 
 
+@pytest.mark.xfail(strict=True, reason="A replica at the final step makes the whole quorum count as late.")
+@pytest.mark.parametrize("launch", ["first", ""])
+def test_a_second_run_trains_although_a_leftover_replica_is_at_the_first_runs_final_step(launch):
+    job = job_that_ends_before_c_rejoins(min_replicas=2, launch=launch)
+    job.start("a", "b", launch=launch)
+    with job.one_batch():
+        job.request_quorum("a", "b", step=0)
+        job.request_quorum("c", step=100)
+    job.finish("c", LeaveReason.FAILED)
+    job.advance(1.0)
+    quorum = job.answer("a")
+    assert {each.replica_id: each.step for each in quorum.participants} == {"a": 0, "b": 0}
+    assert not (quorum.directive and quorum.directive.is_late)
+
+
 def test_a_rollback_reports_the_lost_steps_and_their_cause():
     job = job_without_b()
     job.kill("a")
