@@ -10,7 +10,7 @@ for 100 steps. As the members of the last quorum, they are the launch's *holders
 - **Late replica.** B crashes at step 98, and A finishes, so the launch's record is *final*. When B has
   restarted, it is told not to train. If no launcher has started B, the user may instead be running the job
   again, so B first waits for A to arrive and begin a new launch (see ``launches``). It does not wait if it
-  had joined before A finished.
+  had joined before A finished, and has a trained state.
 - **Left behind.** As before, but B requests a quorum for step 98 only after A has begun a new launch at
   step 0. B alone is told not to train, because A would otherwise heal from it.
 
@@ -127,19 +127,20 @@ class QuorumGate:
     def _launch_of_quorum(self, job: Job, members: Sequence[Member]) -> Launch[Member]:
         """Return the launch of the most advanced member, preferring launches that have not ended."""
         latest = self._latest_launch(job)
-        steps: dict[Launch[Member], int] = {}
+        members_of: dict[Launch[Member], list[Member]] = {}
         for member in members:
-            launch = self._launch_of_member(job, member)
-            steps[launch] = max(steps.get(launch, 0), member.step)
-        if len(steps) == 1:
-            return next(iter(steps))
+            members_of.setdefault(self._launch_of_member(job, member), []).append(member)
+        if len(members_of) == 1:
+            return next(iter(members_of))
 
         def priority(launch: Launch[Member]) -> tuple[bool, int, bool]:
             record = launch.current_record()
-            can_continue = not record.is_final or steps[launch] >= record.step
-            return can_continue, steps[launch], launch is latest
+            own = members_of[launch]
+            # A replica that has only loaded the final state does not continue the launch.
+            continues = any(_has_requested_before(member) and member.step >= record.step for member in own)
+            return not record.is_final or continues, max([member.step for member in own]), launch is latest
 
-        return max(steps, key=priority)
+        return max(members_of, key=priority)
 
     def _reject_late(
         self, job: Job, launch: Launch[Member], members: Sequence[Member], now: float
@@ -264,8 +265,12 @@ def _is_ambiguous_arrival(member: Member) -> bool:
 
 
 def _has_taken_part(member: Member) -> bool:
-    """Return whether a member has seen its launch train, and so may have that launch's state."""
-    return member.joined_during_training or (member.request is not None and member.request.round > 1)
+    """Return whether a member may have its launch's state, and so cannot be part of another launch."""
+    return _has_requested_before(member) or (member.joined_during_training and member.step > 0)
+
+
+def _has_requested_before(member: Member) -> bool:
+    return member.request is not None and member.request.round > 1
 
 
 def _may_return(member: Member, now: float) -> bool:

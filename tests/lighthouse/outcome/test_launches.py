@@ -254,7 +254,6 @@ def test_a_second_run_does_not_heal_from_a_replica_that_is_left_over_from_the_fi
     assert job.outcome[:4] == (JobOutcome.RUNNING, second_run_step, False, 0)
 
 
-@pytest.mark.xfail(strict=True, reason="A replica at the final step makes the whole quorum count as late.")
 @pytest.mark.parametrize("launch", ["first", ""])
 def test_a_second_run_trains_although_a_leftover_replica_is_at_the_first_runs_final_step(launch):
     job = job_that_ends_before_c_rejoins(min_replicas=2, launch=launch)
@@ -262,11 +261,43 @@ def test_a_second_run_trains_although_a_leftover_replica_is_at_the_first_runs_fi
     with job.one_batch():
         job.request_quorum("a", "b", step=0)
         job.request_quorum("c", step=100)
+    assert job.answer("c").directive.is_late
     job.finish("c", LeaveReason.FAILED)
     job.advance(1.0)
     quorum = job.answer("a")
     assert {each.replica_id: each.step for each in quorum.participants} == {"a": 0, "b": 0}
     assert not (quorum.directive and quorum.directive.is_late)
+
+
+@pytest.mark.parametrize("launch", ["first", ""])
+def test_a_replica_that_leaves_and_returns_heals_from_a_peer_that_has_not_stopped_training(launch):
+    """The job counts as finished in between, because the peer is still at the step of the departure."""
+    job = LaunchScenario(min_replicas=2)
+    job.start("a", "b", launch=launch)
+    job.train("a", "b", until=50)
+    job.finish("a")
+    job.start("a", launch=launch)
+    with job.one_batch():
+        job.request_quorum("a", step=0)
+        job.request_quorum("b", step=50)
+    quorum = job.answer("a")
+    assert {each.replica_id: each.step for each in quorum.participants} == {"a": 0, "b": 50}
+    assert quorum.directive is None
+
+
+@pytest.mark.parametrize("min_replicas", [1, 2])
+def test_a_slow_replica_without_a_launch_id_or_a_state_joins_the_second_run_of_its_peers(min_replicas):
+    job = LaunchScenario(min_replicas=min_replicas)
+    job.start("a", "b", launch="")
+    job.train("a", "b", until=5)
+    job.start("c", launch="")
+    job.finish("a")
+    job.finish("b")
+    assert job.request("c") is None
+    job.start("a", launch="")
+    quorum = job.request("a")
+    assert [each.replica_id for each in quorum.participants] == ["a", "c"]
+    assert not quorum.directive.is_late
 
 
 def test_a_rollback_reports_the_lost_steps_and_their_cause():
