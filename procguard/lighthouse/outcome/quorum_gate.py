@@ -9,10 +9,10 @@ for 100 steps. As the members of the last quorum, they are the launch's *holders
   a limited time in case A returns. It then forms, and 10 steps are reported as lost.
 - **Late replica.** B crashes at step 98, and A finishes, so the launch's record is *final*. When B has
   restarted, it is told not to train. If no launcher has started B, the user may instead be running the job
-  again, so B first waits for A to arrive and begin a new launch (see ``launches``). It does not wait if it
-  had joined before A finished, and has a trained state.
+  again, so B first waits for A to arrive and begin a new launch (see ``launches``).
 - **Left behind.** As before, but B requests a quorum for step 98 only after A has begun a new launch at
-  step 0. B alone is told not to train, because A would otherwise heal from it.
+  step 0. B alone is told not to train, because A would otherwise heal from it. A holder that is only
+  repeating the last step is exempt, because A may have left and returned to continue the same training.
 
 A request's ``round`` counts the requests of its process, so a value above 1 shows that the process has not
 just started. A member's ``provenance`` is what its launcher has told it, such as the launch ID.
@@ -89,16 +89,20 @@ class QuorumGate:
             return waiting
         return self._record_start(job, launch, members, step, lost)
 
-    def reject_too_few(self, job: Job, participants: Sequence[Participant]) -> QuorumStart | None:
+    def reject_too_few(
+        self, job: Job, participants: Sequence[Participant], now: float
+    ) -> QuorumStart | Waiting | None:
         """Reject replicas that are too few for a quorum if their job has ended, because no peer will come.
 
-        Return None if they must keep waiting, as the first replicas of a new run do.
+        Return None if they must wait until their requests expire, as the first replicas of a new run do.
         """
         members = [job.members[participant.replica_id] for participant in participants]
         launch = self._launch_of_quorum(job, members)
         if not _are_late(job, launch, participants) or not _obey_rejection(members):
             return None
-        return None if all(map(_is_ambiguous_arrival, members)) else self._rejection(job, launch, members)
+        if all(map(_is_ambiguous_arrival, members)) and not all(map(_has_taken_part, members)):
+            return None
+        return self._reject_late(job, launch, members, now)
 
     def reject_left_behind(
         self, job: Job, participants: Sequence[Participant]
@@ -109,7 +113,11 @@ class QuorumGate:
         if len(set(launches)) == 1:
             return []
         launch = self._launch_of_quorum(job, members)
-        step = max([each.step for each, own in zip(participants, launches, strict=True) if own is launch])
+        step = max(
+            participant.step
+            for participant, member, own in zip(participants, members, launches, strict=True)
+            if own is launch or _may_be_source(member, own, launch)
+        )
         return [
             (participant, self._rejection(job, own, [member]))
             for participant, member, own in zip(participants, members, launches, strict=True)
@@ -242,6 +250,19 @@ def _is_retry(launch: Launch[Member], members: Sequence[Member], step: int, reac
     )
 
 
+def _may_be_source(member: Member, own: Launch[Member], following: Launch[Member]) -> bool:
+    """Return whether the members of ``following`` may heal from a member that is still completing ``own``.
+
+    A replica that calls ``shutdown()`` and joins again begins a launch, even if it only means to return to
+    its peers. That is ruled out once the launch has trained, or if it has another launch ID.
+    """
+    origin = member.provenance or NO_PROVENANCE
+    is_relaunch = bool(origin.launch_id) and following.previous_phase is not own.record
+    if following.has_trained or is_relaunch:
+        return False
+    return _is_retry(own, [member], member.step, own.current_record().step)
+
+
 def _are_late(job: Job, launch: Launch[Member], participants: Sequence[Participant]) -> bool:
     """Return whether the launch has ended, and none of the participants is still training in it."""
     if not launch.current_record().is_final:
@@ -261,11 +282,11 @@ def _obey_rejection(members: Sequence[Member]) -> bool:
 def _is_ambiguous_arrival(member: Member) -> bool:
     """Return whether a member of a finished job could be either a late starter or part of a new run."""
     origin = member.provenance or NO_PROVENANCE
-    return not (origin.launch_id or origin.is_restart or _has_taken_part(member))
+    return not (origin.launch_id or origin.is_restart or _has_requested_before(member))
 
 
 def _has_taken_part(member: Member) -> bool:
-    """Return whether a member may have its launch's state, and so cannot be part of another launch."""
+    """Return whether a member may have its launch's state, and so cannot begin another launch."""
     return _has_requested_before(member) or (member.joined_during_training and member.step > 0)
 
 

@@ -298,10 +298,12 @@ class QuorumRequests:
         """Let the members wait for a quorum, unless the peers that they lack have finished the job."""
         if waiting.reason is Reason.TOO_FEW_REPLICAS and not waiting.missing:
             participants = tuple([member.request for member in live if member.request])
-            if rejection := self._gate.reject_too_few(job, participants):
+            decision = self._gate.reject_too_few(job, participants, now)
+            if isinstance(decision, QuorumStart):
                 # The rejection is delivered as a quorum whose directive forbids training.
-                self._form(job, Formed(participants, ()), rejection, now)
+                self._form(job, Formed(participants, ()), decision, now)
                 return
+            waiting = decision or waiting
         self._set_waiting(job, waiting, now)
 
     def _reject_alone(self, job: Job, participant: Participant, rejection: QuorumStart, now: float) -> None:

@@ -184,14 +184,20 @@ def test_a_late_replica_is_rejected_without_waiting_for_the_minimum_number_of_re
     assert (directive.is_late, directive.lost_step) == (True, 100)
 
 
-@pytest.mark.parametrize(("launch", "attempt"), [("first", 1), ("", 0)], ids=["by a launcher", "by hand"])
-def test_a_replica_that_is_waiting_to_join_is_rejected_when_the_last_of_its_peers_finishes(launch, attempt):
+@pytest.mark.parametrize(
+    ("launch", "attempt", "wait_s"),
+    [("first", 1, 0.0), ("", 0, JOIN_TIMEOUT_S)],
+    ids=["by a launcher", "by hand"],
+)
+def test_a_replica_that_is_waiting_to_join_is_rejected_when_the_last_of_its_peers_finishes(
+    launch, attempt, wait_s
+):
     job = job_that_needs_two_replicas(launch)
     job.start("c", launch=launch, attempt=attempt)
     job.finish("a")
     assert job.request("c", step=90) is None, "b may still need c for another step"
     job.finish("b")
-    job.advance(1.0)
+    job.advance(wait_s + 1.0)
     assert job.answer("c").directive.is_late
 
 
@@ -226,10 +232,28 @@ def job_that_ends_before_c_rejoins(min_replicas, launch=""):
 
 
 @pytest.mark.parametrize("min_replicas", [1, 2])
-def test_a_replica_that_has_fetched_the_jobs_state_is_not_taken_for_the_start_of_a_second_run(min_replicas):
+def test_a_replica_that_has_fetched_the_jobs_state_waits_for_a_second_run_only_until_the_join_timeout(
+    min_replicas,
+):
     job = job_that_ends_before_c_rejoins(min_replicas)
-    directive = job.request("c", step=90).directive
+    job.request_quorum("c", step=90, ttl_s=10 * JOIN_TIMEOUT_S)
+    job.advance(JOIN_TIMEOUT_S + 1)
+    directive = job.answer("c").directive
     assert (directive.is_late, directive.lost_step) == (True, 100)
+
+
+@pytest.mark.parametrize("min_replicas", [1, 2])
+def test_a_replica_that_has_fetched_the_jobs_state_joins_a_second_run_that_resumes_from_the_final_step(
+    min_replicas,
+):
+    job = job_that_ends_before_c_rejoins(min_replicas)
+    job.request_quorum("c", step=90, ttl_s=10 * JOIN_TIMEOUT_S)
+    job.advance(JOIN_TIMEOUT_S - 5)
+    assert job.answer("c") is None
+    job.start("a", launch="")
+    quorum = job.request("a", step=100)
+    assert {each.replica_id: each.step for each in quorum.participants} == {"a": 100, "c": 90}
+    assert quorum.directive is None
 
 
 @pytest.mark.parametrize("launch", ["first", ""])
@@ -283,6 +307,70 @@ def test_a_replica_that_leaves_and_returns_heals_from_a_peer_that_has_not_stoppe
     quorum = job.answer("a")
     assert {each.replica_id: each.step for each in quorum.participants} == {"a": 0, "b": 50}
     assert quorum.directive is None
+
+
+def job_in_which_b_misses_the_last_commit(launch, min_replicas):
+    """Return a job in which replica a has finished at step 50, and replica b is still at step 49."""
+    job = LaunchScenario(min_replicas=min_replicas)
+    job.start("a", "b", launch=launch)
+    job.train("a", "b", until=49)
+    job.trainer("a").step = 50
+    job.finish("a")
+    return job
+
+
+@pytest.mark.parametrize("launch", ["first", ""])
+@pytest.mark.parametrize("min_replicas", [1, 2])
+def test_a_replica_that_leaves_and_returns_heals_from_a_peer_that_missed_the_last_commit(
+    launch, min_replicas
+):
+    job = job_in_which_b_misses_the_last_commit(launch, min_replicas)
+    job.start("a", launch=launch)
+    with job.one_batch():
+        job.request_quorum("a", step=0)
+        job.request_quorum("b", step=49)
+    quorum = job.answer("b")
+    assert {each.replica_id: each.step for each in quorum.participants} == {"a": 0, "b": 49}
+    assert quorum.directive is None
+    job.train("a", "b", start=50, until=60)
+    assert job.outcome[:2] == (JobOutcome.RUNNING, 60)
+
+
+@pytest.mark.parametrize(
+    "second_launch",
+    [
+        "second",
+        pytest.param(
+            "first",
+            marks=pytest.mark.xfail(
+                strict=True, reason="A script's next phase looks like a replica that leaves and returns."
+            ),
+        ),
+    ],
+)
+def test_a_second_run_does_not_start_from_the_state_of_a_replica_that_missed_the_last_commit(second_launch):
+    job = job_in_which_b_misses_the_last_commit("first", min_replicas=1)
+    job.start("a", launch=second_launch)
+    with job.one_batch():
+        job.request_quorum("a", step=0)
+        job.request_quorum("b", step=49)
+    job.finish("b", LeaveReason.FAILED)
+    job.advance(1.0)
+    assert [each.step for each in job.answer("a").participants] == [0]
+
+
+@pytest.mark.parametrize("launch", ["first", ""])
+def test_a_second_run_that_has_trained_does_not_heal_from_a_replica_that_missed_the_last_commit(launch):
+    job = job_in_which_b_misses_the_last_commit(launch, min_replicas=1)
+    job.silence("b")
+    job.advance(2.0)
+    job.start("a", launch=launch)
+    job.train("a", until=5)
+    job.rejoin("b")
+    with job.one_batch():
+        job.request_quorum("a", step=5)
+        job.request_quorum("b", step=49)
+    assert job.answer("b").directive.is_late
 
 
 @pytest.mark.parametrize("min_replicas", [1, 2])
