@@ -11,12 +11,13 @@ import pytest
 
 
 def deny_access(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make ``Path.stat`` raise ``PermissionError`` for everything inside ``directory``."""
-    stat = Path.stat
+    """Make ``os.stat`` raise ``PermissionError`` for everything inside ``directory``."""
+    stat = os.stat
 
-    def denied_stat(path: Path, **options: Any) -> os.stat_result:
-        if directory in path.parents:
+    def denied_stat(path: Any, **options: Any) -> os.stat_result:
+        if directory in Path(str(path)).parents:
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
         return stat(path, **options)
 
-    monkeypatch.setattr(Path, "stat", denied_stat)
+    monkeypatch.setattr(os, "stat", denied_stat)
+    monkeypatch.setattr(Path, "stat", denied_stat)  # Python 3.10 has bound the original function

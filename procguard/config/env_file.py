@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from procguard.config.encoding import EncodingError, decode_text
+from procguard.system.files import exists, is_file
 
 FILE_BYTES_MAX = 1 << 20
 
@@ -36,8 +37,8 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
     The caller must prefix each message with the path, as in "PATH does not exist".
     """
     try:
-        if not path.is_file():
-            problem = "is not a file" if path.exists() else "does not exist"
+        if not is_file(path):
+            problem = "is not a file" if exists(path) else "does not exist"
             return {}, [f"{problem}; specify a file of NAME=value lines, or remove env_file"]
         with path.open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)

@@ -28,6 +28,7 @@ import importlib.util
 import io
 import os
 import sys
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
@@ -256,7 +257,7 @@ class Preloader:
     def _check_resources(self) -> None:
         # Fork-safe thread pools register an at-fork handler that stops their threads. Trigger these handlers
         # with a dummy fork before looking for leftover threads.
-        if (pid := os.fork()) == 0:
+        if (pid := fork_without_warning()) == 0:
             os._exit(0)
         os.waitpid(pid, 0)
         for path, name in self._creators.items():
@@ -426,6 +427,13 @@ class Preloader:
         for module, name in (("torch.cuda", "_lazy_init"), ("torch._C", "_cuda_init")):
             if hasattr(sys.modules.get(module), name):
                 self._patch(sys.modules[module], name, refuse)
+
+
+def fork_without_warning() -> int:
+    """Fork next to threads, which ``Preloader`` checks. Python 3.15 would raise if warnings are errors."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        return os.fork()
 
 
 def set_environment(wanted: dict[str, str | None]) -> None:

@@ -27,7 +27,7 @@ from typing import Any
 
 from . import VARIABLE, channel, take_settings, trial
 from .import_log import SEEDED_KEY, SYS_PATH_KEY
-from .preload import Preloader, set_environment, version_of
+from .preload import Preloader, fork_without_warning, set_environment, version_of
 from .teardown import collect_preloaded_modules
 
 PR_SET_PDEATHSIG = 1
@@ -102,8 +102,8 @@ class Standby:
 
     def _fork(self) -> bool:
         """Double-fork. Returns True in the new worker and False in the standby."""
-        if (pid := os.fork()) == 0:
-            if os.fork() == 0:
+        if (pid := fork_without_warning()) == 0:
+            if fork_without_warning() == 0:
                 return True
             os._exit(0)
         os.waitpid(pid, 0)

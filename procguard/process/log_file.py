@@ -41,7 +41,7 @@ from procguard.process.log_position import (
     write_position,
 )
 from procguard.process.output.open_log import OpenLog
-from procguard.system.files import opened
+from procguard.system.files import exists, opened
 from procguard.system.kernel_calls import collapse_range, sendfile
 
 _log = logging.getLogger(__name__)
@@ -176,7 +176,7 @@ class LogFile:
 
     def drop_oldest_backup(self) -> None:
         for number in range(self.backups, 0, -1):
-            if backup(self.path, number).exists():
+            if exists(backup(self.path, number)):
                 with contextlib.suppress(OSError):
                     backup(self.path, number).unlink()
                 return

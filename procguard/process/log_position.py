@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from procguard.process.log_offsets import LogPart
-from procguard.system.files import opened
+from procguard.system.files import exists, opened
 
 _RECORD_BYTES = 256
 """The fixed size of the position file. A write this small cannot be torn by SIGKILL."""
@@ -86,9 +86,9 @@ def keep_as_backup(source: Path, path: Path, backups: int) -> None:
 
     Safe to repeat after an interruption. Raises ``OSError``.
     """
-    if not source.exists():
+    if not exists(source):
         return
-    free = next((number for number in range(1, backups) if not backup(path, number).exists()), backups)
+    free = next((number for number in range(1, backups) if not exists(backup(path, number))), backups)
     for number in range(free - 1, 0, -1):
         backup(path, number).rename(backup(path, number + 1))
     source.rename(backup(path, 1))

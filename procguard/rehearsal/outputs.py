@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from procguard.rehearsal.records import CHECKSUM, Attempt, Output
 from procguard.rehearsal.tensor_files import file_checksum, leaves_of, tensors_in
+from procguard.system.files import exists, is_file
 
 TEXT_BYTES_MAX = 32 << 20
 _MODEL_NAME = re.compile(
@@ -44,8 +45,8 @@ def read_outputs(out: Path) -> dict[str, Output]:
     outputs = {}
     for path in sorted(out.rglob("*")):
         name = str(path.relative_to(out))
-        is_report = path.name == "report.html" and path.with_name(".procguard-report").exists()
-        if path.is_file() and not is_report and not _OWN_FILE.search(name):
+        is_report = path.name == "report.html" and exists(path.with_name(".procguard-report"))
+        if is_file(path) and not is_report and not _OWN_FILE.search(name):
             outputs[name] = _read(path, out.parent)
     return outputs
 

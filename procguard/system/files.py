@@ -1,7 +1,8 @@
-"""File operations: atomic replacement, locks, and opening files and streams for output."""
+"""File operations: atomic replacement, checks of paths, locks, and opening files and streams for output."""
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import re
@@ -15,6 +16,7 @@ from pathlib import Path
 LOCK_POLL_S = 0.01
 _PID_BYTES_MAX = 20
 _SYMLINKS_MAX = 40
+_MISSING_PATH_ERRORS = (errno.ENOENT, errno.ENOTDIR, errno.EBADF, errno.ELOOP)
 _DISK_FULL_THRESHOLD_BYTES = 1 << 20
 _DESCRIPTOR_PATH = re.compile(r"/(?:dev|proc/(?P<pid>self|\d+))/fd/(?P<fd>\d+)")
 
@@ -58,6 +60,35 @@ def replace_file(
     if sync_folder:
         with opened(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY) as folder:
             os.fsync(folder)
+
+
+def exists(path: Path) -> bool:
+    """Like ``path.exists()``, but raises ``OSError`` if it cannot tell, for example after an I/O error.
+
+    From Python 3.14 on, that method returns False instead, so a resume would skip a saved file.
+    """
+    return _mode(path) is not None
+
+
+def is_dir(path: Path) -> bool:
+    """Raises ``OSError`` as ``exists`` does."""
+    return stat.S_ISDIR(_mode(path) or 0)
+
+
+def is_file(path: Path) -> bool:
+    """Raises ``OSError`` as ``exists`` does."""
+    return stat.S_ISREG(_mode(path) or 0)
+
+
+def _mode(path: Path) -> int | None:
+    try:
+        return path.stat().st_mode
+    except ValueError:  # no file can have this name
+        return None
+    except OSError as error:
+        if error.errno in _MISSING_PATH_ERRORS:
+            return None
+        raise
 
 
 def is_stream(path: str | Path) -> bool:

@@ -46,6 +46,7 @@ from procguard.adapters.torch.replicas.wrappers.prepared import unknown_paramete
 from procguard.client.writer_election import WriterElection
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
+from procguard.system.files import exists
 
 UNSUPPORTED = (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM, DistributedType.XLA)
 REGISTERED_OBJECTS_KEY = "registered objects"
@@ -542,9 +543,9 @@ class Accelerator(accelerate.Accelerator):
         # are not saved again. However, the previous run may have exited just before saving the last completed
         # epoch, so write that one checkpoint if it is missing.
         data = self._train_loader
-        if data is not None and data.is_catching_up and (path.exists() or not data.is_in_last_skipped_epoch):
+        if data is not None and data.is_catching_up and (exists(path) or not data.is_in_last_skipped_epoch):
             return path
-        if config.automatic_checkpoint_naming and path.exists() and not is_complete(manager, path):
+        if config.automatic_checkpoint_naming and exists(path) and not is_complete(manager, path):
             raise UsageError(f"{path} belongs to another run; call load_state(), or use another project_dir")
         config.iteration += 1
         if self._writer.all_ranks or self.process_index == 0:

@@ -12,6 +12,7 @@ from procguard.env import TrainerSettings
 from procguard.snapshots.export.description import COMPANION_FILES
 from procguard.snapshots.storage.locations import Location
 from procguard.snapshots.trainings.kept_files import KeptFiles
+from procguard.system.files import is_file
 
 _log = logging.getLogger(__name__)
 
@@ -37,6 +38,6 @@ def keep_companion_files(trainer: Any, directory: Location) -> None:
                 for owner in (trainer.model, trainer.model.config):
                     sys.modules["transformers.dynamic_module_utils"].custom_object_save(owner, name)
             root = Path(name)
-            kept.store(root, [str(path.relative_to(root)) for path in root.rglob("*") if path.is_file()], 0)
+            kept.store(root, [str(path.relative_to(root)) for path in root.rglob("*") if is_file(path)], 0)
     except Exception as error:  # noqa: BLE001  # a plain run might never save them
         _log.warning("Exports will lack the tokenizer, which could not be saved: %r", error)

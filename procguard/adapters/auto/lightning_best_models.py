@@ -16,6 +16,7 @@ from typing import Any
 from procguard.adapters.auto.mode import Training
 from procguard.client.progress import pause_progress
 from procguard.snapshots.trainings.kept_files import BEST_MODEL, KeptFiles
+from procguard.system.files import is_file
 
 
 def keep_best_models(trainer: Any, training: Training) -> None:
@@ -29,7 +30,7 @@ def keep_best_models(trainer: Any, training: Training) -> None:
             # If this process has trained, the callback's file is current, and replaces any earlier copy.
             index = None if training.has_trained else kept.index_at(trainer.global_step)
             if index is None and trainer.is_global_zero:
-                paths = [path for path in [best, *sorted(best.rglob("*"))] if path.is_file()]
+                paths = [path for path in [best, *sorted(best.rglob("*"))] if is_file(path)]
                 names = [str(path.relative_to(best.parent)) for path in paths]
                 kept.store(best.parent, names, trainer.global_step)
             elif index is not None and not index.describes(best.parent):

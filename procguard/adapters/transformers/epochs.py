@@ -17,6 +17,8 @@ from typing import Any
 
 from transformers import TrainerCallback
 
+from procguard.system.files import exists
+
 SKIPPED_STEPS_FILE = "procguard_skipped_steps.txt"
 
 
@@ -104,7 +106,7 @@ class Epochs(TrainerCallback):
             (checkpoint / SKIPPED_STEPS_FILE).write_text(str(self._skipped))
 
     def load(self, checkpoint: Path) -> None:
-        if (file := checkpoint / SKIPPED_STEPS_FILE).exists():
+        if exists(file := checkpoint / SKIPPED_STEPS_FILE):
             self._skipped = int(file.read_text())
 
     def on_heal(self, peer_state: dict[str, Any], step_before: int) -> bool:

@@ -13,6 +13,7 @@ from torch import nn
 
 from procguard.adapters.torch.model.parallelism import fsdp_modules
 from procguard.adapters.torch.state.signatures import tensor_signature
+from procguard.system.files import exists
 
 FILE = "procguard_modules_{rank}.pt"
 MAX_ITEMS = 1000
@@ -65,7 +66,7 @@ class HeldModules:
     def load(self, directory: Path, rank: int) -> None:
         # Fall back to rank 0's file, because it may be the only rank that has written the checkpoint.
         for path in (directory / FILE.format(rank=writer) for writer in (rank, 0)):
-            if path.exists():
+            if exists(path):
                 self.load_state_dict(torch.load(path, map_location="cpu", weights_only=True))
                 return
 

@@ -37,6 +37,7 @@ from procguard.adapters.transformers.held_modules import HeldModules
 from procguard.adapters.transformers.late_commit import LateCommit
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.training_data import TrainingData
+from procguard.system.files import exists
 
 LOSS_START_STEP_ATTRIBUTES = ("_own_losses_start_step", "_initial_global_step", "_globalstep_last_logged")
 """The attributes that hold the step at which a running average of the loss starts.
@@ -200,7 +201,7 @@ class BaseTrainer(Trainer):
         if self.state.best_global_step:
             best = output_dir / f"checkpoint-{self.state.best_global_step}"
             is_being_written = self.state.best_global_step == self.state.global_step
-            if is_being_written or self._writer.is_true_on_all_ranks(best.exists()):
+            if is_being_written or self._writer.is_true_on_all_ranks(exists(best)):
                 self.state.best_model_checkpoint = str(best)
         checkpoint_path = output_dir / f"checkpoint-{self.state.global_step}"
         # If all replicas have the same ``output_dir``, one elected replica writes for all.

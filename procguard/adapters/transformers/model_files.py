@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from procguard.system.files import is_dir
+
 _WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
 
 
@@ -18,7 +20,7 @@ def replacing_files(target: Path) -> Iterator[Path]:
     with TemporaryDirectory(prefix=".procguard-", dir=target) as name:
         private = Path(name)
         yield private
-        written = [path.relative_to(private) for path in private.rglob("*") if not path.is_dir()]
+        written = [path.relative_to(private) for path in private.rglob("*") if not is_dir(path)]
         for file in written:
             (target / file).parent.mkdir(parents=True, exist_ok=True)
             (private / file).replace(target / file)

@@ -20,7 +20,7 @@ from typing import Any
 
 from procguard.agent.workers.error_files import record
 from procguard.errors import UsageError
-from procguard.system.files import replace_file
+from procguard.system.files import exists, replace_file
 
 BOOTSTRAP_CODE = (
     "import json, sys; from multiprocessing import spawn; folder, rank = sys.argv[1:]; "
@@ -71,7 +71,7 @@ class FunctionCall:
     def result(self, local_rank: int) -> Any:
         """Return the worker's return value, or None if it exited before the function returned."""
         path = self._result_path(local_rank)
-        return pickle.loads(path.read_bytes()) if path.exists() else None
+        return pickle.loads(path.read_bytes()) if exists(path) else None
 
     def _result_path(self, local_rank: int) -> Path:
         return self._directory / f"result_{local_rank}"

@@ -21,6 +21,7 @@ from procguard.snapshots.format import Damaged
 from procguard.snapshots.inspection import OnProgress, StoredCheckpoint, checkpoints_at
 from procguard.snapshots.storage.locations import locate
 from procguard.snapshots.trainings.files import directory_of, training_numbers
+from procguard.system.files import is_dir
 from procguard.system.text import format_bytes, join_names, printable
 
 TERMINAL_PROGRESS_S = 0.5
@@ -52,7 +53,7 @@ def opened(text: str) -> Iterator[CheckpointDirectory]:
     """Errors can quote the checkpoint's content, so their control characters are escaped."""
     location = locate(text)
     try:
-        if isinstance(location, Path) and not location.is_dir():
+        if isinstance(location, Path) and not is_dir(location):
             raise UsageError(f"{text!r} is not a directory; pass the job's checkpoint_dir")
         yield checkpoints_at(location)
     except UsageError as error:

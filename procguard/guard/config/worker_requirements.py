@@ -45,7 +45,7 @@ def unmet_requirements(worker: WorkerConfig) -> Iterator[UnmetRequirement]:
 def _permission_problem(path: Path) -> str:
     """Describe why access to ``path`` is denied, or return an empty string.
 
-    Call this function before ``exists`` or ``is_dir``, which may raise ``PermissionError``.
+    Call this function before ``exists`` or ``is_dir``, which raise or hide ``PermissionError``.
     """
     try:
         path.stat()

@@ -22,6 +22,7 @@ from procguard.snapshots.format import Damaged
 from procguard.snapshots.inspection import OnProgress, StoredCheckpoint
 from procguard.snapshots.storage.locations import Location
 from procguard.snapshots.trainings.kept_files import KeptFiles
+from procguard.system.files import is_dir, is_file
 
 _MODEL_FILE = re.compile(r"(adapter_)?model(-\d+-of-\d+)?\.safetensors(\.index\.json)?|adapter_config\.json")
 """If an earlier export has left such a file, ``from_pretrained`` may prefer it to the new ones."""
@@ -41,11 +42,11 @@ def write_export(
             done += len(piece)
             on_progress(done, total)
 
-    if output.is_dir():
+    if is_dir(output):
         _reject_other_kind(export, output)
     # Open the files now, because a running job may delete the checkpoint during the export.
     checkpoint.hold_files(chunk for tensor in export.tensors for chunk in tensor.chunks)
-    with _temporary_directory(output if output.is_dir() else output.parent) as temporary:
+    with _temporary_directory(output if is_dir(output) else output.parent) as temporary:
         if ONLY_FILE not in export.files:
             _copy_companion_files(training, temporary)
         for name, write in export.files.items():
@@ -53,11 +54,11 @@ def write_export(
                 write(file, read)
                 file.flush()
                 os.fsync(file.fileno())
-        written = [path for path in temporary.rglob("*") if path.is_file()]
+        written = [path for path in temporary.rglob("*") if is_file(path)]
         size = sum(path.stat().st_size for path in written)
         if ONLY_FILE in export.files:
             (temporary / ONLY_FILE).replace(output)
-        elif output.is_dir():
+        elif is_dir(output):
             _replace_files(temporary, written, output)
         else:
             temporary.rename(output)

@@ -28,7 +28,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from procguard.errors import ConfigError, UsageError
-from procguard.system.files import locked_folder, replace_file
+from procguard.system.files import exists, is_dir, locked_folder, replace_file
 from procguard.transport.zmq.keys import (
     CLIENT_KEY_FIELDS,
     LIGHTHOUSE,
@@ -76,7 +76,7 @@ def make_directory(directory: Path, members: Iterable[str], operators: Iterable[
     if twice:
         raise UsageError(f"{', '.join(twice)}: duplicate name; member and operator names must be unique")
     with _as_config_error(directory):
-        is_taken = directory.exists() and (not directory.is_dir() or any(directory.iterdir()))
+        is_taken = exists(directory) and (not is_dir(directory) or any(directory.iterdir()))
     if is_taken:
         raise UsageError(
             f"{directory}: already exists; choose a new directory, or add a member with `procguard keys add "
@@ -116,7 +116,7 @@ def add_key(directory: Path, identity: KeyIdentity) -> Path:
     with _locked(directory):
         known = read_allowed(directory / ALLOWED_FILE)
         path = directory / ROLE_DIRECTORIES[identity.role] / f"{identity.name}{SUFFIX}"
-        if any(other.name == identity.name for other in known.values()) or path.exists():
+        if any(other.name == identity.name for other in known.values()) or exists(path):
             raise UsageError(
                 f"{identity.name}: already has a key; to replace it, first run `procguard keys revoke "
                 f"{directory} {identity.name}`"
@@ -210,11 +210,11 @@ def find_member(path: Path, name: str) -> Path:
     """Return the member's key file if ``path`` is a key or checkpoint directory, or else ``path`` itself."""
     found = path / ROLE_DIRECTORIES[MEMBER] / f"{name}{SUFFIX}"
     with _as_config_error(path):
-        if not path.is_dir():
+        if not is_dir(path):
             return path
-        if _NAME.fullmatch(name) and found.exists():
+        if _NAME.fullmatch(name) and exists(found):
             return found
-        if (path / JOB_KEY_FILE).exists():
+        if exists(path / JOB_KEY_FILE):
             return path / JOB_KEY_FILE
     named = [f"{path}: has no key for replica_id {name!r}"]
     names = _names_in(path / ROLE_DIRECTORIES[MEMBER])
@@ -255,7 +255,7 @@ def _names_in(subdirectory: Path) -> list[str]:
 def _read_lighthouse(directory: Path) -> dict[str, str]:
     path = directory / LIGHTHOUSE_FILE
     with _as_config_error(directory):
-        is_missing = directory.is_dir() and not path.exists()
+        is_missing = is_dir(directory) and not exists(path)
     if is_missing:
         raise ConfigError(
             f"{directory}: has no {LIGHTHOUSE_FILE}; pass the directory created by `procguard keys new` to "

@@ -58,7 +58,7 @@ sys.exit(7)
 
 
 @pytest.fixture
-def launcher(run, tmp_path):
+def launcher(run, tmp_path, request):
     """Start a two-worker job that preloads small fake packages from a temporary directory."""
     (tmp_path / "site-packages/torch").mkdir(parents=True)
     for name, text in PACKAGES.items():
@@ -68,7 +68,8 @@ def launcher(run, tmp_path):
     (tmp_path / "mine.py").write_text("VERSION = 1")
     options = ("--preload=*", "--nproc-per-node=2", "--max-restarts=3", "--log-dir=logs")
     path = f"{tmp_path}/site-packages:{tmp_path}:{REPOSITORY}"
-    return run(SCRIPT, *options, arguments=("${local_rank}",), PYTHONPATH=path)
+    warnings = getattr(request, "param", "")
+    return run(SCRIPT, *options, arguments=("${local_rank}",), PYTHONPATH=path, PYTHONWARNINGS=warnings)
 
 
 def states(tmp_path, attempt):
@@ -121,6 +122,13 @@ def test_warm_workers_behave_like_cold_ones_and_a_package_upgrade_forces_a_cold_
     assert "plain.py changed on disk" in errors
     assert "sitecustomize" not in errors
     assert not lives(second)
+
+
+@pytest.mark.parametrize("launcher", ["error::DeprecationWarning"], indirect=True)
+def test_a_restart_is_warm_although_warnings_are_errors_and_an_import_starts_a_thread(launcher, tmp_path):
+    standby(tmp_path)
+    os.kill(states(tmp_path, 0)[0]["pid"], signal.SIGKILL)
+    assert "plain" in states(tmp_path, 1)[0]["preloaded"]
 
 
 @pytest.mark.release

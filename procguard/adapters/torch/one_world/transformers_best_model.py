@@ -19,6 +19,7 @@ from procguard.client.progress import pause_progress
 from procguard.snapshots.directory.rewinding import latest_rewind
 from procguard.snapshots.storage.locations import Location, storage_at
 from procguard.snapshots.trainings.kept_files import KeptFiles
+from procguard.system.files import exists, is_file
 
 NOT_WEIGHTS = ("optimizer", "scheduler", "scaler", "rng_state", "trainer_state", "training_args")
 
@@ -43,12 +44,7 @@ def load_best_model(load: Callable[[], Any], trainer: Any, directory: Location, 
 def warn_of_deleted_best_model(trainer: Any, job: Location) -> None:
     """Warn if the steps that a rewind has abandoned have deleted the best model of the resumed step."""
     path = trainer.state.best_model_checkpoint
-    if (
-        path
-        and trainer.is_world_process_zero()
-        and not Path(path).exists()
-        and latest_rewind(storage_at(job))
-    ):
+    if path and trainer.is_world_process_zero() and not exists(Path(path)) and latest_rewind(storage_at(job)):
         _log.warning(
             "The job was rewound, and its best model so far, %s, no longer exists. Unless a later evaluation "
             "is better, the Trainer ends without a best model. Raise save_total_limit to keep such models",
@@ -57,5 +53,5 @@ def warn_of_deleted_best_model(trainer: Any, job: Location) -> None:
 
 
 def _weight_files(checkpoint: Path) -> list[str]:
-    names = [str(path.relative_to(checkpoint)) for path in sorted(checkpoint.rglob("*")) if path.is_file()]
+    names = [str(path.relative_to(checkpoint)) for path in sorted(checkpoint.rglob("*")) if is_file(path)]
     return [name for name in names if not name.startswith(NOT_WEIGHTS)]

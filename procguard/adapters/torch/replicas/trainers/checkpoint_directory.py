@@ -14,6 +14,7 @@ import torch.distributed as dist
 from procguard.adapters.torch.replicas.data.elastic_loader import ElasticLoader
 from procguard.adapters.torch.replicas.trainers.checkpoint_writer import exists_uncached
 from procguard.client.manager import Manager
+from procguard.system.files import exists, is_dir
 
 MANAGER_FILE = "procguard_state.json"
 DATA_FILE = "procguard_data.json"
@@ -51,7 +52,7 @@ def staged(
 def is_complete(manager: Manager, target: Path) -> bool:
     """Return whether a directory holds a checkpoint of the current step."""
     path = target / MANAGER_FILE
-    return exists_uncached(target) and path.exists() and path.read_text() == json.dumps(manager.state_dict())
+    return exists_uncached(target) and exists(path) and path.read_text() == json.dumps(manager.state_dict())
 
 
 def resume(manager: Manager, saved: dict[str, int]) -> None:
@@ -67,10 +68,10 @@ def resume_from(manager: Manager, loader: ElasticLoader, target: Path) -> bool:
     """Restore the step and the data position. Returns False if ProcGuard did not write the checkpoint."""
     counters = target / MANAGER_FILE
     position = target / DATA_FILE
-    if counters.exists():
+    if exists(counters):
         resume(manager, json.loads(counters.read_text()))
-    loader.load_state_dict(json.loads(position.read_text()) if position.exists() else {})
-    return counters.exists()
+    loader.load_state_dict(json.loads(position.read_text()) if exists(position) else {})
+    return exists(counters)
 
 
 def _publish(
@@ -83,7 +84,7 @@ def _publish(
     if is_complete(manager, target):
         return
     names = os.listdir(checkpoint)
-    if keep_other_files and target.is_dir() and not {*os.listdir(target)} <= {*names}:
+    if keep_other_files and is_dir(target) and not {*os.listdir(target)} <= {*names}:
         # MANAGER_FILE marks the checkpoint as complete, so move it last.
         for name in sorted(names, key=MANAGER_FILE.__eq__):
             _replace(checkpoint / name, target / name)
@@ -98,7 +99,7 @@ def _publish(
 def _replace(source: Path, target: Path) -> None:
     # A rename cannot replace a directory that has files. Move the old one into the staging directory, with
     # which it is deleted.
-    if source.is_dir():
+    if is_dir(source):
         with suppress(FileNotFoundError):
             os.replace(target, source.with_name(f"{source.name}.replaced"))
     os.replace(source, target)
