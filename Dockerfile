@@ -14,7 +14,7 @@
 #
 # PyTorch images from 2.10 on use the system Python, where pip requires that variable (PEP 668).
 
-ARG PYTHON=3.13
+ARG PYTHON=3.15
 
 FROM python:${PYTHON}-slim AS build
 COPY . /source

@@ -1,4 +1,4 @@
-# Every target sets up what it needs in .venv; PYTHON=python3.12 make test chooses the interpreter.
+# Every target sets up what it needs in .venv; PYTHON=python3.14 make test chooses the interpreter.
 
 PYTHON ?= python3
 # One more worker than cores, because many tests wait for other processes.
@@ -14,19 +14,24 @@ ALL_COMPILED := $(VENV)/.all-compiled
 # Large modules that only the tests' subprocesses import, or that PyTorch imports on first use.
 LATE_IMPORTS := torch._dynamo, torch.distributed.checkpoint, torch.distributed.fsdp, torch.distributed.run
 # The pip arguments that install PyTorch, for example with the --index-url of a CPU-only build.
-TORCH ?= torch==2.13.0
+TORCH ?= torch==2.16.0
 TORCH_VERSIONS ?= 2.6 2.7 2.8 2.9 2.10 2.11 2.12 2.13 2.14 2.15 2.16
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 PINNED := --constraint constraints/tests.txt
 REQUIREMENTS := pyproject.toml constraints/tests.txt
 PEERS := .venv-peers
+PY311 := .venv-py311
 OLDEST := .venv-oldest
 NEWEST := .venv-newest
 CUDA := .venv-cuda
 CUDA_LEGACY := .venv-cuda-legacy
 # Python 3.10 if it is installed, directly or with pyenv.
 OLDEST_PYTHON ?= $(shell PYENV_VERSION=3.10 python3.10 -c 'import sys; print(sys.executable)' 2>/dev/null || echo $(PYTHON))
-CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and f"ProcGuard needs Python 3.10 or newer; {sys.executable} is {sys.version.split()[0]}. Run PYTHON=python3.11 make ...")'
+# torchft, Ignite, NVRx and PyTorch 2.14 have no builds for Python 3.15, so their tests and the benchmarks use 3.11.
+PY311_PYTHON ?= $(shell PYENV_VERSION=3.11 python3.11 -c 'import sys; print(sys.executable)' 2>/dev/null)
+PY311_TORCH := torch==2.13.0
+CHECK_PY311 = test -n '$(PY311_PYTHON)' || { echo 'This target needs Python 3.11. Install it, or set PY311_PYTHON.' >&2; exit 1; }
+CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and f"ProcGuard needs Python 3.10 or newer; {sys.executable} is {sys.version.split()[0]}. Run PYTHON=python3.15 make ...")'
 # Where this is set, each of the hundreds of processes that the tests start compiles all our modules anew.
 export PYTHONDONTWRITEBYTECODE :=
 
@@ -50,14 +55,28 @@ help: ## List the targets
 test: $(COMPILED) ## Test the core and the PyTorch adapter, without their slow tests
 	$(PYTEST) --tier=core $(PARALLEL)
 
-.PHONY: test-all test-rest test-environments test-without-torch test-fast test-oldest
+.PHONY: test-all test-rest test-py311 test-environments test-without-torch test-fast test-oldest
 .PHONY: nemesis release-check
 
-test-all: test test-rest ## Also run the slow tests and the integrations, as CI does (needs root)
+test-all: test test-rest test-py311 ## Also run the slow tests and the integrations, as CI does (needs root)
 
-test-rest: $(ALL_COMPILED) ## Run only what test-all adds to test
+test-rest: $(ALL_COMPILED) ## Run only the slow tests and the integrations that support Python 3.15
 	$(PYTEST) --tier=ci -m 'not alone' $(PARALLEL)
 	$(PYTEST) --tier=ci -m alone
+
+test-py311: $(PY311)/.ready ## Test with torchft and Ignite, on Python 3.11
+	$(PY311)/bin/python -m pytest -q --require-dependencies --py311 $(PARALLEL)
+
+$(PY311)/.ready: $(REQUIREMENTS)
+	@$(CHECK_PY311)
+	test -x $(@D)/bin/python || $(PY311_PYTHON) -m venv $(@D)
+	$(@D)/bin/python $(PIP_INSTALL) $(PINNED) $(PY311_TORCH)
+	$(@D)/bin/python $(PIP_INSTALL) $(PINNED) hypothesis msgpack parameterized pytest pytest-xdist pytorch-ignite \
+		--editable '.[torch,torchft-nightly]'
+	$(@D)/bin/python $(PIP_INSTALL) $(PINNED) --no-deps --upgrade --target $(@D)/torchft-stable torchft
+	cp tests/harness/quick_start.pth $(@D)/lib/python*/site-packages
+	$(@D)/bin/python -c 'import $(LATE_IMPORTS), torchft'
+	touch $@
 
 # The built wheel, in temporary environments. The first run downloads about 3 GB for the oldest PyTorch.
 test-environments: $(READY) ## Test the built wheel on the oldest and the newest Python
@@ -67,8 +86,9 @@ test-environments: $(READY) ## Test the built wheel on the oldest and the newest
 # PyTorch's private API, on each supported minor release. Downloads about 3 GB for each, and keeps none.
 .PHONY: test-torch-versions
 test-torch-versions: ## Test PyTorch's private API on each supported release
+	@$(CHECK_PY311)
 	set -e; directory=$$(mktemp -d); trap 'rm -rf "$$directory"' EXIT; \
-		$(PYTHON) -m venv "$$directory"; "$$directory/bin/python" $(PIP_INSTALL) uv; \
+		$(PY311_PYTHON) -m venv "$$directory"; "$$directory/bin/python" $(PIP_INSTALL) uv; \
 		for version in $(TORCH_VERSIONS); do \
 			echo "PyTorch $$version"; \
 			"$$directory/bin/uv" pip install --quiet --no-cache --python "$$directory" "torch==$$version.*" '.[torch,test]'; \
@@ -135,7 +155,7 @@ COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.10 --no-a
 constraints: ## Pin the tests' packages to their newest versions (UPGRADE= keeps existing pins)
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python $(PIP_INSTALL) uv
-	printf '%s\n' $(firstword $(TORCH)) torchft==0.2.0 torchft-nightly==2026.10.26 | $(COMPILE) --all-extras \
+	printf '%s\n' $(PY311_TORCH) torchft==0.2.0 torchft-nightly==2026.10.26 | $(COMPILE) --all-extras \
 		pyproject.toml constraints/integrations.in - --output-file constraints/tests.txt
 	sed -i -E '/^nvidia-ml-py=/b; /^(torch|triton|sympy|(cuda|nvidia)-[a-z0-9-]+)==/d' constraints/tests.txt
 	$(COMPILE) constraints/trackers.in --output-file constraints/trackers.txt
@@ -162,6 +182,7 @@ nemesis: $(INTEGRATIONS_READY) ## Inject seeded faults into real jobs (needs roo
 
 # PART=one-world runs one part. SEED=n repeats the inputs of the fuzzers and nemesis.
 release-check: $(ALL_COMPILED) ## Run every test that CI leaves out, the fuzzers and nemesis (needs root)
+	$(if $(filter py311,$(or $(PART),py311)),$(MAKE) $(PY311)/.ready)
 	$(if $(filter cuda,$(or $(PART),cuda)),$(MAKE) $(CUDA)/.ready)
 	$(if $(filter cuda-legacy,$(or $(PART),cuda-legacy)),$(MAKE) $(CUDA_LEGACY)/.ready)
 	$(BIN)/python -m tests.release_check $(PART) $(SEED:%=--seed=%)
@@ -173,13 +194,15 @@ test-cuda: $(CUDA)/.ready ## Test the CUDA paths on an emulator
 	$(CUDA)/bin/python -m pytest -q tests/adapters/torch/test_internals.py
 
 $(CUDA)/.torch-ready: constraints/requirements-emulator.txt
+$(CUDA)/.torch-ready: CUDA_PYTHON = $(PYTHON)
 $(CUDA)/.torch-ready: CUDA_TORCH := --requirement constraints/requirements-emulator.txt
-# The last release whose default is the legacy NCCL backend.
+# The last release whose default is the legacy NCCL backend. It has no build for Python 3.15.
+$(CUDA_LEGACY)/.torch-ready: CUDA_PYTHON = $(or $(PY311_PYTHON),python3.11)
 $(CUDA_LEGACY)/.torch-ready: CUDA_TORCH := torch==2.14.1
 $(CUDA)/.torch-ready $(CUDA_LEGACY)/.torch-ready:
 	@$(CHECK_PYTHON)
 	@echo 'Setting up $(@D), once. The CUDA build of PyTorch takes about 6 GB.'
-	test -x $(@D)/bin/python || $(PYTHON) -m venv $(@D)
+	test -x $(@D)/bin/python || $(CUDA_PYTHON) -m venv $(@D)
 	$(@D)/bin/python $(PIP_INSTALL) $(PINNED) $(CUDA_TORCH)
 	touch $@
 
@@ -220,7 +243,7 @@ format: $(READY) ## Apply the automatic fixes
 	$(BIN)/ruff check --fix .
 
 clean: ## Remove the virtual environments, builds and caches
-	rm -rf $(VENV) $(PEERS) $(OLDEST) $(NEWEST) $(CUDA) $(CUDA_LEGACY)
+	rm -rf $(VENV) $(PEERS) $(PY311) $(OLDEST) $(NEWEST) $(CUDA) $(CUDA_LEGACY)
 	rm -rf build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis *.egg-info
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
@@ -259,8 +282,7 @@ $(ALL_COMPILED): $(INTEGRATIONS_READY)
 # Transformers 4 comes with the packages whose current releases need Transformers 5 or its Hub client.
 $(INTEGRATIONS_READY): $(TORCH_READY) $(READY) constraints/trackers.txt
 	$(BIN)/python $(PIP_INSTALL) $(PINNED) --requirement constraints/integrations.in \
-		--editable '.[bucket,dev,lightning,transformers,torchft-nightly]'
-	$(BIN)/python $(PIP_INSTALL) $(PINNED) --no-deps --upgrade --target $(VENV)/torchft-stable torchft
+		--editable '.[bucket,dev,lightning,transformers]'
 	DS_BUILD_OPS=0 DS_ACCELERATOR=cpu $(BIN)/python $(PIP_INSTALL) --no-deps --no-build-isolation --upgrade \
 		--target $(VENV)/engines deepspeed==0.20.4
 	$(BIN)/python $(PIP_INSTALL) --no-deps --upgrade --target $(VENV)/transformers-4/site-packages \
@@ -273,10 +295,10 @@ $(INTEGRATIONS_READY): $(TORCH_READY) $(READY) constraints/trackers.txt
 # NVRx, DLRover and peft have directories of their own, so that no other job sees their packages. Every Trainer
 # would import peft, which would slow down torchrun's restarts.
 $(PEERS)/.ready: pyproject.toml benchmarks/peers.txt
-	@$(CHECK_PYTHON)
+	@$(CHECK_PY311)
 	@echo 'Setting up $(PEERS): two minutes, once.'
-	$(PYTHON) -m venv $(PEERS)
-	$(PEERS)/bin/python $(PIP_INSTALL) torch==2.13.0
+	$(PY311_PYTHON) -m venv $(PEERS)
+	$(PEERS)/bin/python $(PIP_INSTALL) $(PY311_TORCH)
 	$(PEERS)/bin/python $(PIP_INSTALL) --requirement benchmarks/peers.txt \
 		--editable '.[bucket,demo,web]'
 	$(PEERS)/bin/python $(PIP_INSTALL) --no-deps --upgrade --target $(PEERS)/nvrx \

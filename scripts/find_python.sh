@@ -1,6 +1,6 @@
 # Sourced by the start scripts, with the repository's folder in $here: sets $python to an interpreter that can run
 # ProcGuard. That of .venv, or of an installed procguard; where neither can, .venv is made or completed. Set
-# PYTHON=python3.12 to choose what it is made from.
+# PYTHON=python3.15 to choose what it is made from.
 
 can_run() {
     "$1" -c 'import importlib.util, sys; sys.exit(not all(map(importlib.util.find_spec, sys.argv[1:])))' \
@@ -20,7 +20,7 @@ if ! find_python; then
     if ! find_python; then
         from=${PYTHON:-python3}
         "$from" -c 'import sys; sys.exit(sys.version_info < (3, 10))' || {
-            echo "ProcGuard requires Python 3.10 or newer; run PYTHON=python3.11 $0 ..." >&2
+            echo "ProcGuard requires Python 3.10 or newer; run PYTHON=python3.15 $0 ..." >&2
             exit 2
         }
         echo "Setting up $here/.venv (first run only, about a minute)." >&2

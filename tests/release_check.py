@@ -28,7 +28,17 @@ TEST_PATHS = {
     "rest": ["tests"],
 }
 """A test belongs to the first part that contains its file, so the last part leaves none out."""
-PARTS = (*TEST_PATHS, "cuda", "cuda-legacy", "newest", "environments", "generated", "fuzz", "nemesis")
+PARTS = (
+    *TEST_PATHS,
+    "py311",
+    "cuda",
+    "cuda-legacy",
+    "newest",
+    "environments",
+    "generated",
+    "fuzz",
+    "nemesis",
+)
 NEMESIS_MODES = ([], ["--checkpoints"], ["--nodes"], ["--bucket"], ["--overlap"], ["--one-world"])
 NEMESIS_SEEDS = range(1, 10_000)
 PYTHON = (sys.executable, "-m")
@@ -51,6 +61,10 @@ def commands(part, seed, workers):
         tests = *PYTHON, "pytest", "-q", "--tier=release", "--require-dependencies", *paths_of(part)
         yield *tests, "-m", "not alone", f"-n{workers}", "--dist=worksteal"
         yield *tests, "-m", "alone"
+    elif part == "py311":
+        tests = ".venv-py311/bin/python", "-m", "pytest", "-q", "--tier=release", "--require-dependencies"
+        yield *tests, "--py311", "-m", "not alone", "-n2"
+        yield *tests, "--py311", "-m", "alone"
     elif part in CUDA_TIERS:
         tests = f".venv-{part}/bin/python", "-m", "tests.cuda", "-q", f"--tier={CUDA_TIERS[part]}"
         yield *tests, "-m", "not alone", "-n2"

@@ -336,7 +336,8 @@ def loaded_by(statement: str) -> set[str]:
 
 def third_parties(loaded: set[str]) -> set[str]:
     tops = {name.partition(".")[0] for name in loaded}
-    return tops - set(sys.stdlib_module_names) - {"procguard"}
+    unlisted_stdlib = {"_missing_stdlib_info"}  # which Python 3.15 generates in its build
+    return tops - set(sys.stdlib_module_names) - unlisted_stdlib - {"procguard"}
 
 
 def procguard_modules(loaded: set[str]) -> set[str]:

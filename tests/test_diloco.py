@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 from contextlib import closing
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -15,10 +14,7 @@ from tests.harness.job import Job
 from tests.harness.ports import reserve_ports
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = pytest.mark.integration
-
-if find_spec("torchft") is None:
-    pytest.skip("torchft is not installed: pip install '.[torchft]'", allow_module_level=True)
+pytestmark = pytest.mark.py311("torchft")
 
 SCRIPT = Path(__file__).with_name("diloco_train.py")
 TORCHFT_LIGHTHOUSE = """

@@ -30,6 +30,9 @@ class TestSlow:
     def test_costly(self): pass
 
 def test_unmarked(): pytest.importorskip("a_missing_package")
+
+@pytest.mark.py311("a_missing_package")
+def test_peer(): pass
 """
 TABLE = """
 import pytest
@@ -61,6 +64,9 @@ def cells(job, *options, ids="", **keywords):
         (["--tier=core"], ["plain", "quick", "unmarked"]),
         (["--tier=ci"], ["marked", "slow"]),
         (["--tier=release"], ["costly"]),
+        (["--py311"], ["peer"]),
+        (["--py311", "--tier=release"], []),
+        (["--tier=all"], ["plain", "marked", "slow", "quick", "costly", "unmarked"]),
         ([], ["plain", "marked", "slow", "quick", "unmarked"]),
     ],
 )
@@ -74,6 +80,11 @@ def test_each_test_is_in_the_tier_of_its_markers(job, options, names):
 )
 def test_a_required_package_fails_the_test_that_would_skip(job, options, summary):
     assert summary in run_pytest(job, SUITE, "--tier=core", *options)
+
+
+@pytest.mark.parametrize(("options", "summary"), [(["--require-dependencies"], "1 error"), ([], "1 skipped")])
+def test_a_package_that_needs_an_older_python_can_be_required_too(job, options, summary):
+    assert summary in run_pytest(job, SUITE, "--py311", *options)
 
 
 def test_a_subset_has_each_row_and_column_and_leaves_the_other_cells_to_the_release_check(job):

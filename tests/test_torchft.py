@@ -9,7 +9,6 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterator
 from contextlib import closing
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -23,10 +22,7 @@ from tests.harness.torchft_releases import RELEASES, environment_with
 from tests.harness.waiting import LONG_DEADLINE_S
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = pytest.mark.integration
-
-if find_spec("torchft") is None:  # the import takes seconds, so only the fork server does it
-    pytest.skip("torchft is not installed: pip install '.[torchft]'", allow_module_level=True)
+pytestmark = pytest.mark.py311("torchft")
 
 RANKS = 2
 COMMAND = REPOSITORY / "procguard/adapters/torchft/__main__.py", Path(__file__).with_name("torchft_train.py")

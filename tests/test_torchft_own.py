@@ -6,7 +6,6 @@ import os
 import re
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -15,12 +14,7 @@ from tests.harness.process import REPOSITORY
 from tests.harness.torchft_releases import RELEASES, environment_with
 from tests.harness.waiting import LONG_DEADLINE_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.parametrize("release", RELEASES)]
-
-for needed in ("torchft", "parameterized"):
-    if find_spec(needed) is None:
-        why = f"{needed} is not installed: pip install '.[torchft-nightly,test]'"
-        pytest.skip(why, allow_module_level=True)
+pytestmark = [pytest.mark.py311("torchft"), pytest.mark.parametrize("release", RELEASES)]
 
 
 def passed(tmp_path: Path, release: str, which: str, *modules: str) -> int:

@@ -16,14 +16,14 @@ TIERS = ("core", "ci", "release")
 DEFAULT_TIERS = ("core", "ci")
 
 PACKAGES = (
-    *("accelerate", "datasets", "lightning", "tensorboard", "torch", "torchdata", "torchft", "transformers"),
+    *("accelerate", "datasets", "lightning", "tensorboard", "torch", "torchdata", "transformers"),
     *("jsonargparse", "optuna", "peft", "sentence_transformers", "trl"),
     "obstore",
 )
 MISSING_PACKAGE = re.compile(r"could not import|pip install")
 """Matches the reason of a skip for a missing Python package."""
 MODULE_OUTSIDE_CORE = re.compile(
-    r"^pytestmark = \[?\s*pytest\.mark\.(slow|integration|release)\b", re.MULTILINE
+    r"^pytestmark = \[?\s*pytest\.mark\.(slow|integration|py311|release)\b", re.MULTILINE
 )
 
 
@@ -33,6 +33,11 @@ def pytest_addoption(parser):
         action="append",
         choices=[*TIERS, "all"],
         help="Run the tests of this tier. May be repeated (default: core and ci).",
+    )
+    parser.addoption(
+        "--py311",
+        action="store_true",
+        help="Run only the tests whose packages have no build for Python 3.15. Otherwise they are left out.",
     )
     parser.addoption(
         "--require-dependencies",
@@ -48,7 +53,7 @@ def tier_of(item):
     markers = [marker.name for marker in item.iter_markers()]
     if "release" in markers:
         return "release"
-    if "integration" in markers or "alone" in markers:
+    if {"integration", "py311", "alone"}.intersection(markers):
         return "ci"
     closest = next((name for name in markers if name in ("core", "slow")), "core")
     return "ci" if closest == "slow" else "core"
@@ -102,15 +107,24 @@ def pytest_pycollect_makeitem():
     return cases
 
 
+def needs_py311(item):
+    return item.get_closest_marker("py311") is not None
+
+
+def is_selected(item, option):
+    tiers = option.tier or DEFAULT_TIERS
+    return needs_py311(item) == option.py311 and ("all" in tiers or tier_of(item) in tiers)
+
+
 def pytest_collection_modifyitems(config, items):
-    tiers = config.option.tier or DEFAULT_TIERS
-    if "all" not in tiers:
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in tiers])
-        items[:] = [item for item in items if tier_of(item) in tiers]
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item, config.option)])
+    items[:] = [item for item in items if is_selected(item, config.option)]
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Do not import a module without core tests for ``make test``. Its imports may be slow or missing."""
+    """Do not import a module that has none of the selected tests. Its imports may be slow or missing."""
+    if config.option.py311 and collection_path.match("test_*.py"):
+        return "pytest.mark.py311" not in collection_path.read_text(encoding="utf-8") or None
     if config.option.tier == ["core"] and collection_path.match("test_*.py"):
         source = collection_path.read_text(encoding="utf-8")
         return (bool(MODULE_OUTSIDE_CORE.search(source)) and "pytest.mark.core" not in source) or None
@@ -121,6 +135,8 @@ def pytest_terminal_summary(terminalreporter, config):
     deselected = terminalreporter.stats.get("deselected", ())
     if not config.option.tier and any(tier_of(item) == "release" for item in deselected):
         terminalreporter.write_line("Add --tier=all to include the tests of the release check.")
+    if not config.option.py311 and any(map(needs_py311, deselected)):
+        terminalreporter.write_line("Run make test-py311 for the tests that need an older Python.")
 
 
 # --- Missing dependencies ---
@@ -140,13 +156,22 @@ def missing_dependencies() -> list[str]:
 
 def pytest_sessionstart(session):
     option = session.config.option
-    runs_integrations = option.require_dependencies and option.tier != ["core"] and not option.collectonly
+    runs_integrations = option.tier != ["core"] and not option.py311 and not option.collectonly
     if (
         runs_integrations
+        and option.require_dependencies
         and not hasattr(session.config, "workerinput")
         and (problems := missing_dependencies())
     ):
         raise pytest.UsageError("cannot run the integration tests:\n  " + "\n  ".join(problems))
+
+
+def pytest_runtest_setup(item):
+    # Importing torchft takes seconds, and most of its tests do that only in subprocesses.
+    for marker in item.iter_markers("py311"):
+        (module,) = marker.args
+        if find_spec(module) is None:
+            pytest.skip(f"could not import {module}, which make test-py311 installs")
 
 
 def fail_on_missing_package(report, config):

@@ -17,7 +17,7 @@ jobs:
     timeout-minutes: 360
     container:
       # .ci/run installs Debian's packages. The tests need root, namespaces, and a parent for orphans.
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --privileged --init --shm-size=4g
       volumes:
         - /usr/local/lib/android:/unused/android

@@ -22,8 +22,8 @@ def test_a_small_run_reports_transfer_throughput_and_the_peak_memory_of_sender_a
 
 
 @pytest.mark.release  # slow: every process of this benchmark imports torch
+@pytest.mark.py311("torchft")
 def test_a_small_run_with_torch_tensors_reports_throughput_and_memory_for_procguard_and_torchft() -> None:
-    pytest.importorskip("torchft", reason="torchft is not installed: pip install '.[torchft]'")
     report = report_of("heal", "--mib=4", "--rounds=2", "--kind=tensors", "--kind=torchft")
     assert {
         (name, 2, unit)

@@ -33,8 +33,8 @@ def test_a_small_run_reports_heartbeat_throughput_connection_rate_cpu_and_memory
 
 
 @pytest.mark.release  # slow: torchft's lighthouse imports torch
+@pytest.mark.py311("torchft")
 def test_a_small_run_also_reports_the_cpu_and_memory_usage_of_the_torchft_lighthouse() -> None:
-    pytest.importorskip("torchft", reason="torchft is not installed: pip install '.[torchft]'")
     report = report_of("ingest", *SMALL)
     assert {("10 Hz, torchft", members, unit) for members in (1, 10) for unit in LOADS} <= cases(report)
     targets = {target["name"] for target in report["targets"]}

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from importlib.util import find_spec
-
 import pytest
 
 from benchmarks.quorum import BARE, PROCGUARD, TORCHFT, Times, latency_ms
@@ -15,13 +13,13 @@ def test_quorum_latency_is_the_time_from_the_last_request_to_the_last_reply() ->
 
 
 @pytest.mark.release
-@pytest.mark.integration
+@pytest.mark.py311("torchft")
 def test_a_small_quorum() -> None:
     """A small run reports a latency for each implementation, with 2 and with 3 replicas.
 
-    The implementations are ProcGuard, a baseline of plain sockets, and torchft if it is installed.
+    The implementations are ProcGuard, a baseline of plain sockets, and torchft.
     """
     report = report_of("quorum", "--rounds=1", "--members=2", "--members=3")
-    kinds = {PROCGUARD, BARE} | ({TORCHFT} if find_spec("torchft") else set())
+    kinds = PROCGUARD, BARE, TORCHFT
     assert cases(report) == {(kind, members, "ms") for kind in kinds for members in (2, 3)}
-    assert len(report["targets"]) == (2 if TORCHFT in kinds else 0)
+    assert len(report["targets"]) == 2

@@ -17,8 +17,8 @@ def test_a_small_run_reports_procguard_step_times_with_and_without_a_collective(
 
 
 @pytest.mark.release  # slow: starts four processes that import torch
+@pytest.mark.py311("torchft")
 def test_a_small_run_reports_step_times_for_both_procguard_and_torchft() -> None:
-    pytest.importorskip("torchft", reason="torchft is not installed: pip install '.[torchft]'")
     report = report_of("step", "--steps=5", "--members=2")
     kinds = (PROCGUARD, NO_COLLECTIVE, TORCHFT, TORCHFT_ON_PROCGUARD)
     assert cases(report) == {(f"step, {kind}", 2, "ms") for kind in kinds}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from benchmarks.fleet import HelperProcesses
-from benchmarks.torchft_coordination import IS_INSTALLED, heartbeat_stats, rate_per_s, torchft_lighthouse
+from benchmarks.torchft_coordination import heartbeat_stats, rate_per_s, torchft_lighthouse
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -16,7 +16,7 @@ def test_the_heartbeat_rate_is_estimated_from_the_time_since_the_last_heartbeat_
     assert rate_per_s([]) == 0
 
 
-@pytest.mark.skipif(not IS_INSTALLED, reason="torchft is not installed: pip install '.[torchft]'")
+@pytest.mark.py311("torchft")
 def test_the_torchft_lighthouse_receives_heartbeats_from_all_ten_started_clients() -> None:
     with torchft_lighthouse() as running, HelperProcesses() as helpers:
         assert helpers.start("benchmarks.torchft_coordination", "beat", running.address, "10").receive() == {

@@ -40,8 +40,8 @@ def test_a_committed_step_that_still_includes_the_failed_replica_does_not_count_
 
 
 @pytest.mark.release  # slow: the processes import torch, and torchft takes seconds to recover
+@pytest.mark.py311("torchft")
 def test_a_run_with_one_killed_replica_reports_recovery_times_for_both_procguard_and_torchft() -> None:
-    pytest.importorskip("torchft", reason="torchft is not installed: pip install '.[torchft]'")
     report = report_of("vs_torchft", "--fault=kill", "--trials=1", "--settings=tuned")
     names = ("ProcGuard", "torchft")
     assert cases(report) == {

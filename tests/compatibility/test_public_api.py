@@ -172,7 +172,7 @@ def test_every_module_path_of_the_releases_with_full_aliases_can_be_imported(rel
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("framework", INTEGRATIONS)
 def test_the_module_paths_that_need_a_framework_can_be_imported(framework):
-    pytest.importorskip(framework)
+    pytest.importorskip(FRAMEWORKS.get(framework, "torch"))  # the torchft adapter imports torchft lazily
     for name in moved_modules(WITH_JOB_KEY):
         if name.endswith(framework):
             import_module(name)

@@ -29,7 +29,7 @@ def test_every_listed_module_exists():
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore")  # Importing the training frameworks emits warnings.
 def test_the_old_import_paths_that_the_newest_release_kept_still_import(start):
-    for name in ("accelerate", "lightning", "transformers", "torchft"):
+    for name in ("accelerate", "lightning", "transformers"):
         pytest.importorskip(name)
     code = "from procguard.aliases import ALIASES, MOVED; print(*ALIASES, *MOVED)"
     paths = start(NEWEST, "-c", code).finish().split()

@@ -71,6 +71,7 @@ def ignite_script(reach):
 
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.py311("ignite")
 def test_an_ignite_engine_resumes_exactly_after_a_crash_at_every_place(tmp_path, monkeypatch):
     monkeypatch.setenv("PROCGUARD_CHECKPOINT_DIR", str(tmp_path))
     (recipe,) = (block for block in code_blocks("docs/guides/recipes.md", "python") if "Events" in block)

@@ -7,7 +7,7 @@ Other arguments go to pytest. This module needs only the standard library.
 
 Without ``micromamba``, all environments use the current Python, unless ``CI`` is set, which makes that an
 error. To select tests, run ``python -m tests.environments --only oldest -k lightning``. torchft needs a newer
-PyTorch, so ``make test-all`` tests its lower bound.
+PyTorch, so ``make test-py311`` tests its lower bound.
 """
 
 from __future__ import annotations

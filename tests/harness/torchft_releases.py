@@ -18,5 +18,5 @@ def environment_with(release):
     if release == "nightly":
         return {}
     if not (STABLE / "torchft").exists():
-        pytest.skip("torchft's stable release is missing; make test-all runs its pip install")
+        pytest.skip("torchft's stable release is missing; make test-py311 runs its pip install")
     return {"PYTHONPATH": os.pathsep.join(map(str, (REPOSITORY, STABLE)))}

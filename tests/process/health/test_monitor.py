@@ -148,7 +148,7 @@ def test_pidfd_open_error_is_logged_and_not_treated_as_a_worker_exit(
     def raise_emfile(_: int) -> int:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(os, "pidfd_open", raise_emfile)
+    monkeypatch.setattr("procguard.guard.monitoring.monitored_workers.pidfd_open", raise_emfile)
     with running_monitor() as recorder:
         recorder.monitor.register_worker("w", {"pid": os.getpid()})
         assert "w: Too many open files" in caplog.text

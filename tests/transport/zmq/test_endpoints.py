@@ -99,8 +99,9 @@ def introduce(lighthouse: ZmqLighthouseTransport, member: ZmqMemberTransport) ->
 
 def run(script: str) -> str:
     """Run a script in a subprocess and return its output. Fail if it hangs on exit."""
+    warnings = "-Werror", "-Wignore:This process:DeprecationWarning"  # some scripts fork next to threads
     done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", textwrap.dedent(script)],
+        [sys.executable, *warnings, "-c", textwrap.dedent(script)],
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,

@@ -119,7 +119,7 @@ class Recorder:
         copies: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
         for module, name, initial in self._initial_buffers:
             own = internals.buffers_of(module)
-            buffer: Any = own[name] if name in own else None  # noqa: SIM401  # a ScriptModule's is no dict
+            buffer: Any = own[name] if name in own else None  # a ScriptModule's is no dict
             is_plain = type(buffer) is torch.Tensor and buffer.layout is torch.strided
             if (
                 is_plain
