@@ -74,6 +74,15 @@ def test_numa_binding_uses_the_cpus_that_torch_selects(tmp_path, monkeypatch):
     assert next(tmp_path.rglob("stdout.log")).read_text() == "--physcpubind=4-5 train\n"
 
 
+def test_numa_binding_names_the_gpu_as_older_releases_of_torch_do(monkeypatch):
+    def wrap(command_args, *, gpu_index, numa_options):
+        return (f"{numa_options} {gpu_index}", *command_args)
+
+    binding = pytest.importorskip("torch.numa.binding")
+    monkeypatch.setattr(binding, "_maybe_wrap_command_args_with_numa_binding", wrap)
+    assert plugins.bind_numa(["train"], 3, "node") == ["node 3", "train"]
+
+
 def handlers(backend):
     """Return torch rendezvous handlers for the two nodes of one job."""
     job = {"run_id": "job", "rdzv_endpoint": f"127.0.0.1:{reserve_ports()}", "local_addr": "127.0.0.1"}

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -98,12 +98,19 @@ def _waits_for_child(pid: int, stacks: list[Stack]) -> bool:
     wchan = (proc.read_entry(f"{pid}/wchan") or b"").decode()
     if not (_WAITS_IN_KERNEL.search(wchan) or any(map(_PROCESS_LIBRARIES.search, files))):
         return False
-    children = [
-        child for child in proc.children_of(pid) or () if proc.state_of(child) in "RSD" and not _is_own(child)
-    ]
+    children = [child for child in _started_by(pid) if proc.state_of(child) in "RSD" and not _is_own(child)]
     if any(map(_WAITS_FOR_RESULT.search, files)):  # a pool whose worker has died waits for idle ones
         return not all(map(_is_idle, children))
     return bool(children)
+
+
+def _started_by(pid: int) -> Iterator[int]:
+    """Yield the process's children, and in place of its fork server those that the server has started."""
+    for child in proc.children_of(pid) or ():
+        if b"multiprocessing.forkserver" in (proc.read_entry(f"{child}/cmdline") or b""):
+            yield from proc.children_of(child) or ()
+        else:
+            yield child
 
 
 def _is_idle(pid: int) -> bool:

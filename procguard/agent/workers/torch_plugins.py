@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from importlib import import_module
+from inspect import signature
 from typing import Any
 
 from procguard.agent.workers.logs import DefaultLogsSpecs, Std
@@ -40,8 +41,10 @@ def numa_options(mode: str) -> Any:
 def bind_numa(command: Sequence[str], gpu: int, options: Any) -> list[str]:
     """Wrap a command so that it runs on the CPUs closest to its GPU."""
     wrap = import_from_torch("--numa-binding", "numa.binding", "_maybe_wrap_command_args_with_numa_binding")
+    # Newer releases of PyTorch have renamed this argument.
+    keyword = "gpu_index" if "gpu_index" in signature(wrap).parameters else "device_index"
     try:
-        return list(wrap(tuple(command), gpu_index=gpu, numa_options=options))
+        return list(wrap(tuple(command), numa_options=options, **{keyword: gpu}))
     except (AssertionError, OSError, RuntimeError, ValueError) as error:
         raise UsageError(
             f"--numa-binding: cannot bind the worker of GPU {gpu} ({error}). It requires a GPU and numactl."

@@ -302,8 +302,14 @@ def test_a_wait_for_a_child_is_recognized_on_each_kernel(wchan, is_waiting, tmp_
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("task", "is_waiting"), [("time.sleep, (1000,)", True), ("os._exit, (1,)", False)])
-def test_a_pool_is_no_reason_to_wait_once_its_worker_has_died(task, is_waiting, tmp_path):
-    code = f"import multiprocessing, os\npool = multiprocessing.Pool(1)\npool.apply_async({task}).get()"
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_a_pool_is_no_reason_to_wait_once_its_worker_has_died(method, task, is_waiting, tmp_path):
+    code = (
+        "import multiprocessing, os\n"
+        "if __name__ == '__main__':\n"
+        f"    pool = multiprocessing.get_context({method!r}).Pool(1)\n"
+        f"    pool.apply_async({task}).get()"
+    )
     with sampled(code, tmp_path) as sample:
         until(lambda: all((sample() is Activity.CHILD_PROCESS) == is_waiting for _ in range(20)))
 
