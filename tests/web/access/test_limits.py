@@ -42,7 +42,8 @@ def url() -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    "content", [b"", b"GET /heal", b"POST /api/command HTTP/1.1\r\nContent-Length: 9\r\n\r\n{"]
+    "content",
+    [b"", b"GET /heal", b"POST /api/command HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{"],
 )
 def test_the_server_closes_the_connection_if_a_request_is_still_incomplete_at_the_timeout(
     monkeypatch: pytest.MonkeyPatch, url: str, content: bytes
@@ -91,7 +92,7 @@ def test_oversized_headers_return_400_even_if_the_whole_request_arrives_in_one_r
 ) -> None:
     monkeypatch.setattr(connections, "HEAD_BYTES_MAX", 1000)
     with closing(connect(url)) as visitor:
-        visitor.sendall(b"GET /healthz HTTP/1.1\r\nX-Long: " + b"y" * 1000 + b"\r\n\r\n")
+        visitor.sendall(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-Long: " + b"y" * 1000 + b"\r\n\r\n")
         assert visitor.recv(100).startswith(b"HTTP/1.1 400")
 
 
@@ -107,7 +108,7 @@ def test_connections_beyond_the_limit_are_closed_immediately(monkeypatch: pytest
     with fake_site() as (url, _), ExitStack() as stack:
         accepted = [stack.enter_context(closing(connect(url))) for _ in range(5)]
         for each in accepted:
-            each.sendall(b"GET /healthz HTTP/1.1\r\n\r\n")
+            each.sendall(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
             assert each.recv(100).startswith(b"HTTP/1.1 200")
         assert is_closed(stack.enter_context(closing(connect(url))))
         accepted[0].close()
