@@ -90,7 +90,8 @@ def heal(at, script, directory, job, wait_s=None):
     """Crash one of two replicas in the step after ``at``, and restart it while the other one waits."""
     with closing(job()) as replicas:
         start = partial(replicas.start, script, replicas=2, min_replica_size=2)
-        survivor, crashed = start(0), start(1, fault="crash", at=at)()
+        moment = {"at": at, "peer_file": str(directory.with_name("survivor-has-updated"))}
+        survivor, crashed = start(0, **moment), start(1, fault="crash", **moment)()
         restarted = start(1, seed=1, wait_s=wait_s)()
         slices = [Slice(crashed, 0, at, "crashed"), Slice(restarted, at, STEPS)]
         # If the restarted replica went wrong, the survivor would wait until its timeout.

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from tests.adapters.table import task
 from tests.adapters.torch.jobs import ForkedReplicas
+from tests.harness.waiting import until
 
 TIMEOUT = timedelta(seconds=60)
 POLL_S = 0.02
@@ -45,12 +46,23 @@ class Run:
 
     A script must set ``find_manager``. Only faults use it, so observing a script does not affect it.
     ``may_step(run)`` is called in each forward pass. If it returns False, the step is abandoned.
-    ``wait_s`` shortens the quorum timeout.
+    ``wait_s`` shortens the quorum timeout. A run without a fault creates the file ``peer_file`` after ``at``
+    updates, and a crash waits for it. Otherwise, the crash could abort the slower replica's previous step.
     """
 
     def __init__(
-        self, *, replicas=1, seed=0, fault=None, at=None, may_step=lambda run: True, wait_s=None, **options
+        self,
+        *,
+        replicas=1,
+        seed=0,
+        fault=None,
+        at=None,
+        may_step=lambda run: True,
+        wait_s=None,
+        peer_file=None,
+        **options,
     ):
+        self._peer_file = Path(peer_file) if peer_file else None
         self.replicas, self._fault, self._at, self._may_step = replicas, fault, at, may_step
         self.options = options | {
             "timeout": TIMEOUT,
@@ -69,6 +81,8 @@ class Run:
     def _on_update(self, *_):
         if self.model.shares.grad is not None and self.model.shares.grad.any():
             self.record.steps.append(self.model.samples())
+        if self._peer_file and not self._fault and len(self.record.steps) == self._at:
+            self._peer_file.touch()
         if self._fault == "stop" and len(self.record.steps) == self._at - 1:
             self.find_manager().request_stop()  # takes effect after the next step
 
@@ -80,6 +94,8 @@ class Run:
         self._forward_passes += 1
         assert self._forward_passes < MAX_FORWARD_PASSES, "the loop does not end"
         if len(self.record.steps) == self._at and self._fault == "crash":
+            if self._peer_file:
+                until(self._peer_file.exists, "the other replica's update")
             self.crash()
         if len(self.record.steps) == self._at and self._fault == "discard":
             self._fault = None

@@ -20,6 +20,8 @@ import torch.distributed as dist
 from one_world_job import BATCH, RANK, RANKS, STEPS_PER_EPOCH
 from torch.utils.data import Dataset
 
+torch.multiprocessing.set_start_method("fork", force=True)  # any other method would run the program again
+
 QUIET_LIGHTNING = {
     "accelerator": "cpu",
     "devices": RANKS,
