@@ -74,6 +74,13 @@ def no_checkpoints_in_the_clone(request):
 
 
 @pytest.fixture(scope="module", autouse=True)
+def small_heap():
+    """The adapters search all objects that are not frozen, and earlier tests can leave millions."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
 def ports_of_the_module():
     yield
     release_ports()
