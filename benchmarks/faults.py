@@ -39,6 +39,7 @@ $body
 $end
 
 
+if __name__ == "__main__":
 $run
 """)
 
@@ -65,7 +66,7 @@ class Fault(NamedTuple):
     imports: str = ""
 
     def script(self, culprit: int, bad_step: int) -> str:
-        depths = {"top": 0, "run": 0, "prepare": 1, "init": 1, "body": 1, "end": 1, "step": 2, "fault": 3}
+        depths = {"top": 0, "run": 1, "prepare": 1, "init": 1, "body": 1, "end": 1, "step": 2, "fault": 3}
         parts = {
             name: indent(dedent(getattr(self, name)).strip("\n"), "    " * depth)
             for name, depth in depths.items()

@@ -106,8 +106,9 @@ def _with_crash(state: RankState, dump: str) -> RankState:
           File "train.py", line 12 in <module>
 
     No thread is "Current" if a native one, such as Gloo's, has crashed. The main thread's stack is then used.
+    From Python 3.14 on, every dump also ends with "Current thread's C stack trace".
     """
-    _, current, rest = dump.partition("Current thread")
+    _, current, rest = dump.partition("Current thread 0x")
     threads = list(stacks.parse_dump(current + rest if current else dump).values()) or [[]]
     return replace(
         state,
