@@ -10,6 +10,7 @@ takes a job back to an earlier checkpoint.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from procguard.client.progress import pause_progress
 from procguard.snapshots.directory.rewinding import latest_rewind
 from procguard.snapshots.storage.locations import Location, storage_at
 from procguard.snapshots.trainings.kept_files import KeptFiles
-from procguard.system.files import exists, is_file
+from procguard.system.files import is_file
 
 NOT_WEIGHTS = ("optimizer", "scheduler", "scaler", "rng_state", "trainer_state", "training_args")
 
@@ -44,7 +45,8 @@ def load_best_model(load: Callable[[], Any], trainer: Any, directory: Location, 
 def warn_of_deleted_best_model(trainer: Any, job: Location) -> None:
     """Warn if the steps that a rewind has abandoned have deleted the best model of the resumed step."""
     path = trainer.state.best_model_checkpoint
-    if path and trainer.is_world_process_zero() and not exists(Path(path)) and latest_rewind(storage_at(job)):
+    is_missing = path and not os.path.exists(path)  # never raises, because a warning must not end the job
+    if is_missing and trainer.is_world_process_zero() and latest_rewind(storage_at(job)):
         _log.warning(
             "The job was rewound, and its best model so far, %s, no longer exists. Unless a later evaluation "
             "is better, the Trainer ends without a best model. Raise save_total_limit to keep such models",
