@@ -80,13 +80,23 @@ def _used_backends() -> set[str]:
     return {_library(entry.rpartition(":")[2]) for config in configs for entry in config.split(",")}
 
 
+def _group_names() -> dict[Any, str]:
+    """Return the name of each process group that has not been destroyed."""
+    world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+    return dict(getattr(world, "pg_names", {}))
+
+
 def _library(backend: str) -> str:
     """Return ``nccl`` for each of PyTorch's NCCL backends, such as ``nccl2`` and ``nccl-lazy``."""
     return "nccl" if backend.startswith("nccl") else backend
 
 
 class FlightRecorder:
-    """Reads the flight recorder without importing torch. Reports nothing before a process group exists."""
+    """Reads the flight recorder without importing torch. Reports nothing before a process group exists.
+
+    Newer releases of PyTorch stop recording a group when it is destroyed. Its last call can then remain
+    unfinished in the recorder, although it has completed, so no call of a destroyed group counts as pending.
+    """
 
     def __init__(self) -> None:
         self._members: dict[str, list[int]] = {}
@@ -95,6 +105,10 @@ class FlightRecorder:
         """The names of each group's backends. A script that asks for ``nccl`` may get ``nccl2``."""
         self._unrecorded: set[str] = set()
         """The backends whose operations are missing in the recorder."""
+        self._gloo_names: dict[str, str] = {}
+        """The names of Gloo's groups by their key in ``position``, oldest group first."""
+        self._named_keys: set[str] = set()
+        """The keys that ``position`` had when those names were read."""
         self._is_active = False
         """Whether ``torch.distributed`` is known to be loaded, so that its dump functions can be called."""
         self._has_failed = False
@@ -113,9 +127,8 @@ class FlightRecorder:
 
     def _sequence_numbers(self) -> dict[str, int]:
         """Return each group's own count of operations, which includes Gloo's sends and receives."""
-        world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
         numbers = {}
-        for group, name in dict(getattr(world, "pg_names", {})).items():
+        for group, name in _group_names().items():
             with suppress(AttributeError, RuntimeError):
                 numbers[name] = group._get_sequence_number_for_group()
         return numbers
@@ -186,7 +199,28 @@ class FlightRecorder:
         """Return whether a collective is unfinished, or None if that is unknown."""
         if not (self.is_initialized() and (position := self.position(finds_groups=False))):
             return None
-        return any(enqueued > completed for enqueued, completed in position.values())
+        unfinished = {key for key, (enqueued, completed) in position.items() if enqueued > completed}
+        if unfinished and position.keys() != self._named_keys:
+            self._named_keys = set(position)
+            self._read_gloo_names()
+        # A group that was destroyed and created again keeps its name but gets a new key.
+        newest = {name: key for key, name in self._gloo_names.items()}
+        destroyed = self._gloo_names.keys() - {newest.get(name) for name in _group_names().values()}
+        return bool(unfinished - destroyed)
+
+    def _read_gloo_names(self) -> None:
+        """Only the individual collectives have both a group's key and its name. Takes milliseconds."""
+        try:
+            if dump := self._dump_functions("_json").get("gloo"):
+                for entry in json.loads(dump(True, False)).get("entries", ()):
+                    if self._is_script_group(name := entry["process_group"][0]):
+                        self._gloo_names[f"gloo/{entry['pg_id']}"] = name
+        except Exception as error:  # noqa: BLE001 - private API can change in any way
+            self._disable(error)
+
+    def _is_script_group(self, name: str) -> bool:
+        """ProcGuard's own process groups are unnamed."""
+        return name in self._members or name.isdigit()
 
     def groups(self, *, with_stacks: bool = True) -> dict[str, Any] | None:
         """Return the member ranks and latest collectives of each process group, or None if unavailable.
@@ -210,10 +244,14 @@ class FlightRecorder:
             for entry in (entry for trace in traces for entry in trace.get("entries", ())):
                 if not entry["is_p2p"]:
                     entries.setdefault(entry["process_group"][0], []).append(entry)
+            existing = set(_group_names().values())
             return {
-                name: {"members": self._members.get(name, []), **_summarize(entries.get(name, []))}
+                name: {
+                    "members": self._members.get(name, []),
+                    **_summarize(entries.get(name, []), is_destroyed=name not in existing),
+                }
                 for name in {**self._members, **entries}
-                if name in self._members or name.isdigit()  # skip ProcGuard's own unnamed process groups
+                if self._is_script_group(name)
             } or None
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._disable(error)
@@ -270,7 +308,7 @@ def _takes_backend(dump: Callable[..., bytes]) -> bool:
     return True
 
 
-def _summarize(entries: list[Any]) -> dict[str, Any]:
+def _summarize(entries: list[Any], *, is_destroyed: bool) -> dict[str, Any]:
     """Return one group's ``last`` and ``calls``, as ``agent.hangs.evidence.Group`` defines them."""
     if not entries:
         return {"last": 0, "calls": []}
@@ -287,7 +325,7 @@ def _summarize(entries: list[Any]) -> dict[str, Any]:
             "backend": _library(backend),
             "name": name,
             "tensors": tensors,
-            "is_pending": not entry["retired"] and entry["state"] != "completed",
+            "is_pending": not (is_destroyed or entry["retired"] or entry["state"] == "completed"),
             "is_unusual": bool(seen) and name + tensors not in seen,
             "stack": entry.get("frames", []),
         }

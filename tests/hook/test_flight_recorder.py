@@ -71,3 +71,58 @@ def test_a_new_backend_is_read_by_its_name_or_reported_once(recorded_as, warning
     assert recorder.counters() and recorder.counters(), "the group's own count still shows progress"
     assert capsys.readouterr().err.count("nccl3") == warnings
     assert (recorder.groups() is None) == bool(warnings), "unknown collectives must not look like none"
+
+
+DESTROYED_GROUP = """
+import sys, torch, torch.distributed as dist
+from procguard.hook.flight_recorder import FlightRecorder
+from tests.harness.waiting import until
+
+def pending():
+    groups = recorder.groups()
+    names = [name for name in groups if any(call["is_pending"] for call in groups[name]["calls"])]
+    return names, recorder.has_pending_call()
+
+def initialize(name):
+    store = dist.FileStore(name, 2)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
+    return store
+
+rank = int(sys.argv[2])
+recorder = FlightRecorder()
+store = initialize("first")
+group = dist.new_group() if sys.argv[1] == "subgroup" else dist.group.WORLD
+# Rank 1 joins the call late, so that it completes only after rank 0 has destroyed the group.
+if rank == 1:
+    store.wait(["destroyed"])
+work = dist.all_reduce(torch.ones(1), group=group, async_op=True)
+if rank == 0:
+    assert pending() == ([group.group_name], True), pending()
+dist.destroy_process_group(group)
+store.set("destroyed", "")
+work.wait()
+if not dist.is_initialized():
+    store = initialize("second")
+    dist.barrier()
+if rank == 0:
+    until(lambda: pending() == ([], False))
+    work = dist.all_reduce(torch.ones(1), async_op=True)
+    assert pending() == (["0"], True), pending()
+    store.set("checked", "")
+    work.wait()
+else:
+    store.wait(["checked"])
+    dist.all_reduce(torch.ones(1))
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("destroyed", ["default", "subgroup"])
+def test_the_last_call_of_a_destroyed_group_is_not_pending(job, destroyed):
+    """Otherwise, a rank that later hangs or falls behind would seem to wait for its peers."""
+    pytest.importorskip("torch")
+    script = job.write("destroy.py", DESTROYED_GROUP)
+    ranks = [job.spawn(sys.executable, script, destroyed, rank, **{NEW: 2000}) for rank in range(2)]
+    for rank in ranks:
+        rank.finish()
