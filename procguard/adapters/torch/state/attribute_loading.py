@@ -34,7 +34,7 @@ from procguard.adapters.torch.state.object_values import (
     DECODING_ERRORS,
     ObjectDecoder,
 )
-from procguard.adapters.torch.state.values import SCALARS, tag_of
+from procguard.adapters.torch.state.values import DICTIONARIES, SCALARS, tag_of
 
 ROOTS = ""
 """The path of the owner of the roots."""
@@ -178,7 +178,7 @@ def follow(value: Any, path: str) -> Any:
 
 def _items_of(value: Any) -> dict[Any, Any]:
     if isinstance(value, objects.CONTAINERS):
-        return dict(value) if isinstance(value, dict) else dict(enumerate(value))
+        return dict(value) if isinstance(value, DICTIONARIES) else dict(enumerate(value))
     return objects.members_of(value)
 
 

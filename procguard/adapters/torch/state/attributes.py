@@ -444,6 +444,7 @@ class Attributes:
         attribute_loading.load_members(
             decoder, self.graph, self._owner_at, record["members"], record["replaced"]
         )
+        self._adopt_rebuilt_containers(record)
         for path, state_dict in record["declared"].items():
             owner = self._owner_at(path)
             if objects.is_iterated(owner) and not (iterated and self._state_dict_differs(owner, state_dict)):
@@ -458,6 +459,18 @@ class Attributes:
                 if path in self._watches:
                     self._watches[path].changed.update(members)
         return sorted(set(decoder.lost))
+
+    def _adopt_rebuilt_containers(self, record: AttributesRecord) -> None:
+        """Count a tuple that loading has rebuilt around its live items as the script's original one.
+
+        Otherwise, the next resume would replace those items, to which other attributes may refer.
+        """
+        paths = (record["members"].keys() & self._watches.keys()) - {ROOTS}
+        for watch, _, members in self._members(self._watches[path] for path in paths):
+            path = watch.node.path
+            for key in record["members"][path].keys() - set(record["replaced"].get(path, ())):
+                if isinstance(members.get(key), objects.IMMUTABLE_CONTAINERS):
+                    watch.identities[key] = id(members[key])
 
     def has_other_declared_state(self, record: AttributesRecord) -> bool:
         return any(
@@ -595,7 +608,9 @@ def _is_number(value: Any) -> bool:
 
 def _is_mutable(value: Any) -> bool:
     return (
-        type(value) not in SCALARS and objects.is_value(value) and not isinstance(value, (tuple, frozenset))
+        type(value) not in SCALARS
+        and objects.is_value(value)
+        and not isinstance(value, objects.IMMUTABLE_CONTAINERS)
     )
 
 

@@ -32,7 +32,7 @@ from torch import nn
 from torch.utils.data import Sampler
 
 from procguard.adapters.torch.state import objects
-from procguard.adapters.torch.state.values import SCALARS
+from procguard.adapters.torch.state.values import DICTIONARIES, SCALARS
 from procguard.containment.error_log import record_skipped_value
 
 ITEMS_MAX = 10_000
@@ -45,6 +45,7 @@ ADDRESSES_FROM = 1 << 32
 LIBRARY_DEPTH_MAX = 6
 """How many objects of libraries may follow each other on a path. Submodules do not count."""
 
+_SEARCHED: tuple[type[Any], ...] = (*DICTIONARIES, list, tuple, deque)
 _LEAVES = frozenset({*SCALARS, torch.Tensor})
 _OWN_OR_STANDARD = frozenset({None, *sys.stdlib_module_names})
 _REPORTING_LIBRARIES = frozenset(["procguard", "tensorboardX", "wandb", "mlflow", "evaluate"])
@@ -196,8 +197,8 @@ class ObjectGraph:
             return
         if not objects.is_value(value):
             yield path, value
-        elif isinstance(value, (dict, list, tuple, deque)) and len(value) <= limit and nesting < NESTING_MAX:
-            items = list(value.items() if isinstance(value, dict) else enumerate(value))
+        elif isinstance(value, _SEARCHED) and len(value) <= limit and nesting < NESTING_MAX:
+            items = list(value.items() if isinstance(value, DICTIONARIES) else enumerate(value))
             for index, (key, item) in enumerate(items):
                 if _holds_no_object(item):
                     continue

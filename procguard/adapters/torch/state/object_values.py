@@ -42,6 +42,8 @@ from procguard.adapters.torch.state.graph import ObjectGraph, join
 from procguard.adapters.torch.state.shortcuts import logs
 from procguard.adapters.torch.state.signatures import SMALL_NUMEL, is_dense, signature
 from procguard.adapters.torch.state.values import (
+    DICTIONARIES,
+    FROZEN_DICT,
     MAPPINGS,
     SCALARS,
     TYPE_KEY,
@@ -128,7 +130,7 @@ class ObjectEncoder(Encoder):
             if numbers.dtype.kind == ("i" if type(value[0]) is int else "f"):
                 return {TYPE_KEY: "numbers", "items": numbers}
         # Some keys are the ``id()`` of known objects. See ``_key``.
-        if kind in MAPPINGS and any(map(self._graph.path_at_address, value)):
+        if (kind in MAPPINGS or kind is FROZEN_DICT) and any(map(self._graph.path_at_address, value)):
             items = [
                 [self._key(key), self.encode(item, (*parents, id(value)))] for key, item in value.items()
             ]
@@ -196,7 +198,7 @@ class ObjectEncoder(Encoder):
         record["number"] = len(self._numbers)
         self._numbers[id(value)] = record["number"], value
         if base is not None:
-            record["items"] = convert(dict(value.items()) if isinstance(value, dict) else list(value))
+            record["items"] = convert(dict(value.items()) if isinstance(value, DICTIONARIES) else list(value))
         members = objects.members_of(value, with_tensors=True)
         record["members"] = {key: convert(member) for key, member in members.items()}
         if declaration := objects.declaration_of(value):
@@ -335,7 +337,9 @@ class ObjectDecoder(Decoder):
         # ``decode_instance`` has already chosen between ``live`` and another object for these tags.
         if tag_of(saved) in ("reference", "same", "object", "omitted", "container", "unchanged"):
             return value
-        if self._is_declared and isinstance(value, dict):
+        if self._is_declared and type(value) is FROZEN_DICT:
+            value = FROZEN_DICT({key: item for key, item in value.items() if item is not _DROPPED})
+        elif self._is_declared and isinstance(value, dict):
             for key in [key for key, item in value.items() if item is _DROPPED]:
                 del value[key]
         if (
@@ -426,7 +430,7 @@ class ObjectDecoder(Decoder):
         items = None
         if "items" in saved:  # a read-only container gets its items when it is created
             live_items: Any = live if isinstance(live, objects.CONTAINERS) else ()
-            live_items = dict(live_items) if isinstance(live_items, dict) else list(live_items)
+            live_items = dict(live_items) if isinstance(live_items, DICTIONARIES) else list(live_items)
             items = self.decode(saved["items"], live_items)
         # An object from the start of training may still be in use under another name.
         can_reuse_live = self._graph.path_of(live) is None and not any(
@@ -436,7 +440,7 @@ class ObjectDecoder(Decoder):
         is_transform = "children" in saved
         if is_transform and isinstance(live, nn.Module):
             can_reuse_live &= list(internals.children_of(live)) == saved["children"]
-        if type(live) is kind and can_reuse_live and not isinstance(live, (tuple, frozenset)):
+        if type(live) is kind and can_reuse_live and not isinstance(live, objects.IMMUTABLE_CONTAINERS):
             return live if items is None else objects.refilled(live, items)
         if kind is not None and _can_create(kind):
             return _create(kind, items)
@@ -487,7 +491,7 @@ def _create(kind: Any, items: Any) -> Any:
     base: Any = next((base for base in objects.CONTAINER_BASES if issubclass(kind, base)), None)
     if base is None:
         return SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
-    if base in (tuple, frozenset):
+    if base in objects.IMMUTABLE_CONTAINERS:
         return base.__new__(kind, items)
     return objects.refilled(base.__new__(kind), items)
 

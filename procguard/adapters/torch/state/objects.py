@@ -33,9 +33,10 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.model.optimizer_state import load_optimizer_state
 from procguard.adapters.torch.state import engines, pruning, rng
-from procguard.adapters.torch.state.values import SCALARS, WRITTEN_AS_TEXT
+from procguard.adapters.torch.state.values import FROZEN_DICT, SCALARS, WRITTEN_AS_TEXT
 
-CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+IMMUTABLE_CONTAINERS = (tuple, frozenset, FROZEN_DICT)
+CONTAINERS = (*IMMUTABLE_CONTAINERS, dict, list, set, deque)
 CONTAINER_BASES = (OrderedDict, *CONTAINERS)
 """The classes that store the items of their subclasses."""
 NAMESPACES = (SimpleNamespace, argparse.Namespace)
@@ -186,7 +187,8 @@ def refilled(live: Any, value: Any) -> Any:
     impossible.
     """
     base: Any = next((kind for kind in (*CONTAINER_BASES, bytearray) if isinstance(live, kind)), tuple)
-    if base in (tuple, frozenset) or (base is deque and live.maxlen != getattr(value, "maxlen", live.maxlen)):
+    has_other_limit = base is deque and live.maxlen != getattr(value, "maxlen", live.maxlen)
+    if base in IMMUTABLE_CONTAINERS or has_other_limit:
         return value
     value = copy.copy(value) if value is live else value
     base.clear(live)

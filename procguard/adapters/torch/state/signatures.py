@@ -29,7 +29,7 @@ from procguard.adapters.torch.state.graph import (
     ObjectGraph,
     getter_of,
 )
-from procguard.adapters.torch.state.values import SCALARS
+from procguard.adapters.torch.state.values import DICTIONARIES, SCALARS
 from procguard.arrays.dtensors import local
 from procguard.containment.error_log import skipping_unusual_values
 
@@ -141,7 +141,7 @@ class _Signer:
         return kind, bytes(value) if kind is bytearray else repr(value)
 
     def _container(self, value: Any, nesting: int) -> Any:
-        is_mapping = isinstance(value, dict)
+        is_mapping = isinstance(value, DICTIONARIES)
         if len(value) > (DATA_KEYS_MAX if is_mapping and self._is_data else FLAT_ITEMS_MAX):
             raise TooLarge
         contents = [*value, *value.values()] if is_mapping else value

@@ -8,6 +8,7 @@ with the key ``TYPE_KEY``. Its class comes from the running script: a saved name
 
 from __future__ import annotations
 
+import builtins
 import copy
 import dataclasses
 import enum
@@ -32,11 +33,15 @@ from procguard.system.logs import once_per_console
 
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 MAPPINGS = (dict, OrderedDict, Counter)
+FROZEN_DICT: Any = getattr(builtins, "frozendict", type("frozendict", (dict,), {}))
+"""Before Python 3.15, a stand-in that lets a saved ``frozendict`` load."""
+DICTIONARIES: tuple[type[dict[Any, Any]], ...] = (dict, FROZEN_DICT)
+"""For ``isinstance``. A ``frozendict`` is not a ``dict``."""
 SEQUENCES = (list, tuple)
 FACTORIES = {kind.__name__: kind for kind in (int, float, str, list, dict, set, deque, Counter)}
 _ATTRIBUTES_KEY = "__procguard_attributes__"
 _COLLECTIONS: dict[str, Any] = {"set": set, "frozenset": frozenset, "Size": torch.Size}
-_KEYED = {kind.__name__: kind for kind in MAPPINGS}
+_KEYED = {kind.__name__: kind for kind in (*MAPPINGS, FROZEN_DICT)}
 _FROM_TEXT: dict[str, Callable[[str], Any]] = {
     "PosixPath": Path,
     "PurePosixPath": PurePosixPath,
@@ -78,7 +83,7 @@ class Encoder:
         if len(parents) > self.depth_max or id(value) in parents:
             return self.unsupported(value)
         convert = partial(self.encode, parents=(*parents, id(value)))
-        if kind in MAPPINGS and not {*map(type, value)} <= {str, int}:
+        if kind is FROZEN_DICT or (kind in MAPPINGS and not {*map(type, value)} <= {str, int}):
             return {TYPE_KEY: kind.__name__, "items": [[convert(key), convert(value[key])] for key in value]}
         if kind in MAPPINGS or kind in SEQUENCES:
             return _map(value, lambda key, item: convert(item), self.unconverted)
@@ -234,8 +239,10 @@ class Decoder:
                 pending += [type(value), *fields.values()]
             elif isinstance(value, enum.Enum):
                 pending.append(type(value))
-            elif isinstance(value, (dict, list, tuple, set, frozenset, deque)):
-                pending += value.values() if isinstance(value, dict) else value
+            elif isinstance(value, DICTIONARIES):
+                pending += value.values()
+            elif isinstance(value, (list, tuple, set, frozenset, deque)):
+                pending += value
             elif arguments := typing.get_args(value):
                 pending += arguments
             elif isinstance(value, type) and (_field_names(value) or issubclass(value, enum.Enum)):
@@ -273,7 +280,7 @@ def item_of(live: Any, key: Any) -> Any:
     """Return an item or a field of ``live``, or None if it has no such item."""
     if isinstance(live, defaultdict) and key not in live and live.default_factory:
         return live.default_factory()
-    if isinstance(live, dict):
+    if isinstance(live, DICTIONARIES):
         return live.get(key)
     if isinstance(live, (list, tuple, deque)) and type(key) is int:
         return live[key] if 0 <= key < len(live) else None

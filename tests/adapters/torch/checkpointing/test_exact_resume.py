@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
 import shutil
 import signal
+import sys
 import threading
 from collections import Counter, OrderedDict, defaultdict, deque
 from contextlib import closing, suppress
@@ -656,6 +658,33 @@ def test_user_state_keeps_its_sets_deques_dataclasses_paths_and_dtypes(tmp_path,
     dcp_to_torch_save(CheckpointDirectory(tmp_path).dir_of(2), tmp_path / "whole.pt")
     torch.load(tmp_path / "whole.pt", weights_only=True)
     encode(to_plain(expected))  # a peer can heal from it too
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="frozendict is new in Python 3.15")
+def test_a_frozendict_in_the_state_is_restored_and_keeps_its_mutable_items(tmp_path):
+    frozendict = builtins.frozendict
+    for run in range(2):
+        losses = []
+        average = torch.zeros(2)
+        loop = {"frozen": frozendict(losses=losses, average=average, best=None, lock=threading.Lock())}
+        optimizer = torch.optim.SGD((model := two_layers()).parameters())
+        with Checkpointer(tmp_path, model, optimizer, {"loop": loop}) as checkpointer:
+            losses.append(run)
+            average += 1
+            loop["frozen"] |= {"best": loop["frozen"]["best"] or Best(run, Path("a"))}
+            checkpointer.end_step()
+    assert type(loop["frozen"]) is frozendict
+    assert loop["frozen"]["best"] == Best(0, Path("a"))
+    assert not loop["frozen"]["lock"].locked(), "what cannot be saved keeps its live value"
+    assert loop["frozen"]["losses"] is losses
+    assert (losses, average.tolist()) == ([0, 1], [2.0, 2.0])
+
+
+def test_a_saved_frozendict_loads_on_every_python_version():
+    saved = {TYPE_KEY: "frozendict", "items": [["a", 1], [(2, 3), [4]]]}
+    restored = from_plain(saved, dict)
+    assert dict(restored) == {"a": 1, (2, 3): [4]}
+    assert to_plain(restored) == saved
 
 
 def test_a_saved_class_that_the_live_state_lacks_is_replaced_by_a_stand_in_and_never_imported(caplog):

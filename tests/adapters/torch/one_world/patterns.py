@@ -5,6 +5,7 @@ A front end calls ``loss`` in each step and ``after_step`` after it. Nothing her
 
 from __future__ import annotations
 
+import builtins
 import copy
 import enum
 import math
@@ -23,6 +24,7 @@ from torch.nn.utils import parametrize, prune
 from tests.harness.devices import DEVICE
 
 GLOBALS = {}
+frozendict = getattr(builtins, "frozendict", dict)  # new in Python 3.15
 
 
 class Pattern(nn.Module):
@@ -118,6 +120,43 @@ class UnusualObjects(Pattern):
         self.slotted.count += 1
         self.frozen, self.config = Frozen(self.frozen.count + 1), ReadOnlyDict(a=self.config["a"] + 1)
         self.best = Best(step, 0.5) if step < 3 else self.best
+
+
+class Weighting(frozendict):
+    pass
+
+
+class FrozenDictionaries(Pattern):
+    def set_up(self):
+        self.replaced = frozendict(scale=1.0)
+        self.subclass = Weighting(scale=1.0)
+        self.kept = frozendict(meter=Slotted(), losses=[])
+        self.losses = self.kept["losses"]
+
+    def factor(self):
+        counts = self.kept["meter"].count + len(self.kept["losses"]) + len(self.losses)
+        return self.replaced["scale"] * self.subclass["scale"] * (1 + counts / 30)
+
+    def after_step(self, step):
+        self.replaced = frozendict(scale=self.replaced["scale"] * 0.9)
+        self.subclass = Weighting(scale=self.subclass["scale"] * 0.8)
+        self.kept["meter"].count += 1
+        self.kept["losses"].append(step)
+
+
+class SharedThroughTuples(Pattern):
+    def set_up(self):
+        self.losses = []
+        self.steps = []
+        self.pair = ("losses", self.losses)
+        self.named = Best(0, self.steps)
+
+    def factor(self):
+        return 1 + len(self.pair[1]) / 9 + len(self.named.score) / 7
+
+    def after_step(self, step):
+        self.losses.append(step)
+        self.steps.append(step)
 
 
 class OneOfMany(Pattern):
@@ -364,5 +403,5 @@ PATTERNS = (
     *(KeyedByParameter, PrunedPermanently, ChangingBuffers, Sparsified, ViewsAndArrays, OptimizerAttributes),
     *(GlobalRng, OwnGenerators, FlagsAndEnums, UnusualObjects, OneOfMany, DeeplyNested, ObjectsFromTraining),
     *(SwappedAndShared, Teacher, DeclaredState, Unfrozen, Pruned, NonPersistentBuffer),
-    ConvertedTensors,
+    *(ConvertedTensors, FrozenDictionaries, SharedThroughTuples),
 )

@@ -17,8 +17,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from procguard.adapters.torch.state.values import DICTIONARIES
+
 DEPTH_MAX = 3
 ITEMS_MAX = 10_000
+_SEARCHED: tuple[type[Any], ...] = (*DICTIONARIES, list, tuple)
 
 
 class FirstTensors:
@@ -78,9 +81,9 @@ def restore_ties(content: Any, modules: Mapping[str, nn.Module], ties: Mapping[s
 def _tensors_in(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, torch.Tensor]]:
     if type(value) is torch.Tensor and _has_memory(value):
         yield path, value
-    elif isinstance(value, (dict, list, tuple)) and depth < DEPTH_MAX and len(value) <= ITEMS_MAX:
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            if type(key) in (str, int) and isinstance(item, (torch.Tensor, dict, list, tuple)):
+    elif isinstance(value, _SEARCHED) and depth < DEPTH_MAX and len(value) <= ITEMS_MAX:
+        for key, item in value.items() if isinstance(value, DICTIONARIES) else enumerate(value):
+            if type(key) in (str, int) and isinstance(item, (torch.Tensor, *_SEARCHED)):
                 yield from _tensors_in(item, f"{path}[{key!r}]", depth + 1)
 
 

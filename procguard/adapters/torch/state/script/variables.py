@@ -24,7 +24,7 @@ from procguard.adapters.torch.state import objects, rng
 from procguard.adapters.torch.state.graph import ObjectGraph
 from procguard.adapters.torch.state.object_values import ObjectDecoder, ObjectEncoder
 from procguard.adapters.torch.state.script.shared_tensors import FirstTensors, find_ties, restore_ties
-from procguard.adapters.torch.state.values import MAPPINGS, SCALARS, item_of
+from procguard.adapters.torch.state.values import FROZEN_DICT, MAPPINGS, SCALARS, item_of
 from procguard.system.logs import once_per_console
 
 _MUTABLE = (dict, list, set, deque)
@@ -151,6 +151,8 @@ def _substituted(value: Any, by_id: dict[int, torch.Tensor]) -> Any:
     """Replace some tensors in a decoded value."""
     if type(value) in MAPPINGS:
         return objects.refilled(value, {key: _substituted(item, by_id) for key, item in value.items()})
+    if type(value) is FROZEN_DICT:
+        return FROZEN_DICT(_substituted(dict(value), by_id))
     if type(value) in (list, tuple):
         return type(value)(_substituted(item, by_id) for item in value)
     return by_id.get(id(value), value)
@@ -169,6 +171,8 @@ def _merge_into(live: Any, saved: Any, *, keeps_missing: bool) -> Any:
             return saved
         live.detach().copy_(saved.detach())
         return live
+    if type(live) is type(saved) is FROZEN_DICT:
+        return FROZEN_DICT(_merge_into(dict(live), dict(saved), keeps_missing=keeps_missing))
     if isinstance(live, dict) and isinstance(saved, dict):
         items = {
             key: _merge_into(live.get(key), item, keeps_missing=keeps_missing) for key, item in saved.items()
