@@ -33,6 +33,12 @@ RECORDERS = {
     "write_one_world_jobs.py": "one_world.tar.xz",
     "write_program_jobs.py": "programs",
 }
+NEED_MEMFD_CREATE = ("431dd16e", "8ae80b1f", SECOND_LATEST)
+"""Their snapshots call ``os.memfd_create``, which some builds of Python lack, such as conda's."""
+MEMFD_CREATE = """
+import ctypes, os
+os.memfd_create = lambda name: ctypes.CDLL(None).memfd_create(name.encode(), 1)  # 1 is MFD_CLOEXEC
+"""
 
 
 def releases_with(record):
@@ -43,6 +49,9 @@ def releases_with(record):
 def unpack(release: str, directory: Path) -> Path:
     archive = lzma.decompress((RECORDS / release / "source.tar.xz").read_bytes())
     subprocess.run(["tar", "x", "-C", directory], input=archive, check=True)
+    if release in NEED_MEMFD_CREATE and not hasattr(os, "memfd_create"):
+        with (directory / "procguard" / "__init__.py").open("a") as file:
+            file.write(MEMFD_CREATE)
     return directory
 
 
