@@ -34,7 +34,11 @@ _UTILITIES = """
     setuptools _distutils_hack pkg_resources
     importlib_metadata zipp exceptiongroup tomli typer shellingham annotated_doc narwhals *__mypyc
 """
-SAFE_PACKAGES = tuple(f"{_PYTORCH}{_FRAMEWORKS}{_DATA}{_HTTP}{_UTILITIES}".split())
+# Newer releases of ``numpy.testing``, which SciPy loads, import pytest wherever it is installed.
+_PYTEST = """
+    pytest _pytest py pluggy iniconfig
+"""
+SAFE_PACKAGES = tuple(f"{_PYTORCH}{_FRAMEWORKS}{_DATA}{_HTTP}{_UTILITIES}{_PYTEST}".split())
 ORDER_SENSITIVE_PACKAGES = (
     "unsloth",
     "unsloth_zoo",

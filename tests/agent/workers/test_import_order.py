@@ -31,6 +31,13 @@ import base
 import late
 print(json.dumps(log.report()))
 """
+WORKER_WITH_TRAINERS = """
+import json
+from procguard.hook.import_log import ImportLog
+log = ImportLog()
+import {}
+print(json.dumps(log.report()))
+"""
 STANDBY = """
 import json, sys
 from procguard.hook.preload import Preloader
@@ -103,6 +110,25 @@ def test_the_standby_builds_the_conversion_table_of_transformers_like_an_import(
     unsafe, _ = python(tmp_path, STANDBY, json.dumps(plan.request()))
     assert (tmp_path / "built").exists()
     assert (name not in unsafe) == is_safe
+
+
+@pytest.mark.integration
+def test_the_installed_trainers_and_all_that_they_import_can_be_preloaded(tmp_path):
+    """A new release of any dependency can import a package that the allowlist lacks."""
+    trainers = "transformers.trainer", "lightning.pytorch.trainer.trainer"
+
+    def run(program, text=""):
+        output = subprocess.check_output([sys.executable, "-c", program], input=text, text=True, cwd=tmp_path)
+        return json.loads(output)
+
+    for name in ("transformers", "lightning"):
+        pytest.importorskip(name)
+    plan = Plan(["python", "train.py"])
+    plan.add([run(WORKER_WITH_TRAINERS.format(", ".join(trainers)))], [{}])
+    request = plan.request()
+    assert set(trainers) <= {name for name, _, _ in request["modules"]}
+    unsafe, _ = run(STANDBY.replace("sys.argv[1]", "sys.stdin.read()"), json.dumps(request))
+    assert {name: unsafe[name] for name in trainers if name in unsafe} == {}
 
 
 def test_the_time_of_an_import_counts_to_its_end_and_the_scripts_own_time_does_not(tmp_path):
