@@ -282,7 +282,7 @@ def parquet_stream(mode, dies=False):
 
     files = sorted(map(str, Path().glob("*.parquet")))
     stream = datasets.IterableDataset.from_parquet(files, cache_dir=f"cache-{os.getpid()}")
-    stream = stream.map(lambda rows: rows, batched=True, batch_size=10).with_format("torch")
+    stream = stream.map(dict, batched=True, batch_size=10).with_format("torch")
     model = distribute(Net(replica()), mode)
     sgd, scheduler = optimizer_of(model)
     state = {"shared": 0}

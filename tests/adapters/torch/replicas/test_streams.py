@@ -9,8 +9,10 @@ from __future__ import annotations
 import json
 import multiprocessing
 import os
+import re
 import subprocess
 import sys
+import threading
 from functools import wraps
 from itertools import pairwise
 from random import Random
@@ -25,6 +27,7 @@ from procguard.adapters.torch import ElasticLoader  # noqa: E402
 from procguard.adapters.torch.replicas.data.stream_plan import Position, Report, StepPlan  # noqa: E402
 from procguard.client import progress  # noqa: E402  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
+from procguard.system import proc  # noqa: E402
 from tests.adapters.torch.lockstep import Lockstep  # noqa: E402
 from tests.harness.process import REPOSITORY  # noqa: E402
 from tests.harness.waiting import (  # noqa: E402
@@ -60,6 +63,27 @@ class Numbers(IterableDataset):
             Numbers.reads += 1
             yield self.epoch, self.index, self.position - 1
         self.position = 0
+
+
+class Flaky(Numbers):
+    """One shard of 100 samples. The first read of sample 70 fails, and creates ``marker``."""
+
+    def __init__(self, marker, crashes):
+        super().__init__([100])
+        self.marker = marker
+        self.crashes = crashes
+
+    def shard(self, num_shards, index):
+        return Flaky(self.marker, self.crashes)
+
+    def __iter__(self):
+        for sample in super().__iter__():
+            if sample[2] == 70 and not self.marker.exists():
+                self.marker.touch()
+                if self.crashes:
+                    os._exit(1)
+                raise OSError("disk")
+            yield sample
 
 
 def epoch_of(lengths, epoch):
@@ -122,11 +146,13 @@ def in_new_interpreter(test):
     return run
 
 
-def job_of(dataset, batch_size=2, workers=0, **options):
+def job_of(dataset, batch_size=2, workers=0, start_method=None, **options):
     """Return a simulated job in which each replica reads ``dataset`` through an ``ElasticLoader``."""
 
     def loader(manager):
-        source = DataLoader(dataset, batch_size, collate_fn=list, num_workers=workers)
+        source = DataLoader(
+            dataset, batch_size, collate_fn=list, num_workers=workers, multiprocessing_context=start_method
+        )
         return ElasticLoader(manager, source, group_rank=0, group_world_size=1, **options)
 
     return Lockstep(loader)
@@ -227,17 +253,7 @@ def test_a_stream_resumes_from_the_saved_loader_state_and_rejects_missing_or_mis
 @pytest.mark.parametrize("workers", [0, 1])
 @in_new_interpreter
 def test_no_sample_is_lost_or_repeated_after_a_read_error_or_a_loader_worker_crash(tmp_path, workers):
-    class Flaky(Numbers):
-        def __iter__(self):
-            for sample in super().__iter__():
-                if sample[2] == 70 and not (tmp_path / "failed").exists():
-                    (tmp_path / "failed").touch()
-                    if workers:
-                        os._exit(1)
-                    raise OSError("disk")
-                yield sample
-
-    job, steps, errors = job_of(Flaky([100]), 10, workers), [], 0
+    job, steps, errors = job_of(Flaky(tmp_path / "failed", crashes=bool(workers)), 10, workers), [], 0
     while not job.epoch:
         try:
             steps.append(job.step([0]))
@@ -261,6 +277,32 @@ def test_a_multiprocessing_child_exits_cleanly_while_its_loader_workers_are_stil
     code = trainer.exitcode
     trainer.kill()
     assert code == 0
+
+
+def test_a_dataset_that_cannot_be_pickled_for_a_worker_raises_its_own_error():
+    dataset = Numbers([100])
+    dataset.lock = threading.Lock()
+    with pytest.raises(TypeError, match="pickle"):
+        job_of(dataset, workers=1, start_method="forkserver").step([0])
+
+
+KILLED_TRAINER = """
+import multiprocessing, os
+from tests.adapters.torch.replicas.test_streams import Numbers, job_of
+
+job = job_of(Numbers([100]), workers=1, start_method="forkserver")
+job.step([0])
+print("worker", multiprocessing.active_children()[0].pid, flush=True)
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.slow
+def test_a_worker_from_a_fork_server_exits_once_its_trainer_is_killed(job):
+    trainer = job.spawn(sys.executable, "-c", KILLED_TRAINER)
+    assert trainer.wait() == -9, job.logs()
+    worker = int(re.search(r"worker (\d+)", job.logs())[1])
+    job.until(lambda: (stat := proc.find_stat(worker)) is None or stat.ended, "the worker's exit")
 
 
 class Countdown:

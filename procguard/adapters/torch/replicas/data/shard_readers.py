@@ -122,28 +122,31 @@ class _WorkerProcess:
     """An executor with one daemon process. Any other would hang a ``multiprocessing`` trainer at exit."""
 
     def __init__(self, context: Any, arguments: tuple[Any, ...]) -> None:
-        started: list[Any] = []
+        created: list[Any] = []
 
         def create(*args: Any, **kwargs: Any) -> Any:
-            started.append(context.Process(*args, **kwargs, daemon=True))
-            return started[-1]
+            created.append(context.Process(*args, **kwargs, daemon=True))
+            return created[-1]
 
         daemonic = copy(context)
         daemonic.Process = create
-        self._started = started
+        self._created = created
         self.executor = ProcessPoolExecutor(1, daemonic, _start_worker, arguments)
         self._at_exit = Finalize(None, _stop_at_exit, (weakref.ref(self),), exitpriority=EXIT_PRIORITY)
 
     def kill_and_wait(self) -> None:
-        for process in self._started:
-            process.kill()
+        self._kill_process()
         self.executor.shutdown()
 
     def kill(self) -> None:
         self._at_exit.cancel()
         self.executor.shutdown(wait=False)
-        for process in self._started:
-            process.kill()
+        self._kill_process()
+
+    def _kill_process(self) -> None:
+        for process in self._created:
+            if process.pid is not None:  # it fails to start if its dataset cannot be pickled
+                process.kill()
 
 
 def _stop_at_exit(reference: weakref.ref[_WorkerProcess]) -> None:
@@ -199,8 +202,11 @@ def _start_worker(shards: Shards, number: int, worker_init_fn: Callable[[int], N
         _worker.initialize = lambda: worker_init_fn(number)
 
 
-def _exit_with_parent(parent: int) -> None:
-    while os.getppid() == parent:
+def _exit_with_parent(started_by: int) -> None:
+    trainer = multiprocessing.parent_process()
+    assert trainer is not None
+    # A fork server outlives the trainer while it has children.
+    while os.getppid() == started_by and trainer.is_alive():
         time.sleep(PARENT_POLL_S)
     os._exit(0)
 
