@@ -20,7 +20,8 @@ def test_the_killed_job_resumes_ends_with_the_weights_of_torchrun_and_prints_the
     tmp_path,
 ):
     pytest.importorskip("transformers")
-    with Job(tmp_path, PYTHONPATH=str(REPOSITORY), XDG_STATE_HOME=str(tmp_path)) as job:
+    # With the quick start, Triton's report of leaks would precede the launcher's text on its lines.
+    with Job(tmp_path, PYTHONPATH=REPOSITORY, XDG_STATE_HOME=tmp_path, TEST_QUICK_START="") as job:
         example = job.spawn(sys.executable, REPOSITORY / "examples/compare_with_torchrun.py", "--steps=20")
         assert example.wait(900) == 0, example.output
 

@@ -18,6 +18,8 @@ from tests.harness.waiting import DEADLINE_S, LONG_DEADLINE_S, until
 
 REPOSITORY = Path(__file__).parents[2]
 TAIL_CHARACTERS = 3000
+LEAK_REPORT = re.compile(r"nanobind: leaked .*\n(.*(nanobind:| - ).*\n)*.*refleaks\.html")
+"""Triton prints it at exit if the heap is frozen, as ``quick_start.pth`` does. It would fill half a tail."""
 EVENT_START = '{"event": '
 
 
@@ -74,9 +76,8 @@ class Process:
         return [each for each in self.events if each["event"] == event and fields.items() <= each.items()]
 
     def tail(self):
-        return (
-            f"--- {self.log.name} (pid {self.pid}, exit code {self.poll()})\n{self.output[-TAIL_CHARACTERS:]}"
-        )
+        text = LEAK_REPORT.sub("", self.output)[-TAIL_CHARACTERS:]
+        return f"--- {self.log.name} (pid {self.pid}, exit code {self.poll()})\n{text}"
 
     # --- Waiting ---
 

@@ -45,6 +45,10 @@ class Network(nn.Module):
         return (self.blocks(batch["inputs"]) - targets).square().mean()
 
 
+def collate(rows):
+    return UserDict(default_collate(rows))
+
+
 def reference(steps, zeroed=None):
     model = Network(is_random=False)
     optimizer = torch.optim.SGD(model.parameters(), 1e-3, 0.9)
@@ -80,7 +84,7 @@ def train(
         Rows(is_random, has_odd_sample),
         4 // ranks,
         num_workers=workers,
-        collate_fn=lambda rows: UserDict(default_collate(rows)),
+        collate_fn=collate,
     )
     manager, model, optimizer, loader = prepare(
         network,
