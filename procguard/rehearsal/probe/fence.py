@@ -47,7 +47,9 @@ class Fence:
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and arguments[2] & WRITE_FLAGS:
-            self._begin_write(arguments[0])
+            # ``tempfile`` passes its directory to ``open``. The file that it then creates has its own event.
+            if not os.path.isdir(arguments[0]):
+                self._begin_write(arguments[0])
         elif event == "os.rename":
             self._check(arguments[0])
             self._begin_write(arguments[1])
