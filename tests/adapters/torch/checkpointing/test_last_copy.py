@@ -59,7 +59,7 @@ def test_a_stranded_replica_leaves_a_newer_checkpoint_alone(runs):
         survivor = lose_the_peer(runs, address, ranks=1, keep_checkpoints=1)
         (hidden / newer.name).rename(newer)
         assert all(runs.wait(survivor))
-    assert "saving step" in runs.logs()
+    assert "saving step" in survivor[0].output
     runs.assert_trained(9)
 
 
