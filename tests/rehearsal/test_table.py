@@ -49,6 +49,12 @@ USES_AVERAGE = {
 }
 HALVES = "optimizer.param_groups[0]['lr'] /= 2"
 BATCH_NORM = "model.insert(1, nn.BatchNorm1d(8))\n"
+SAVE_PROGRAM = """
+if hasattr(torch.jit, "script"):  # PyTorch 2.16 has no TorchScript
+    torch.jit.script(model).save("averaged.pt")
+else:
+    torch.export.save(torch.export.export(model, (torch.ones(2, model[0].in_features),)), "averaged.pt2")
+"""
 OMISSIONS = {
     "seen": epoch_loop(
         setup="seen = 0", after_loss="loss = loss * (1 + (seen > 34))", after_update="seen += 1"
@@ -98,7 +104,7 @@ OMISSIONS = {
     "shadow": epoch_loop(
         setup="shadow = {}",
         after_update="shadow.setdefault(0, torch.zeros(8)).lerp_(model[0].bias.data, 0.02)",
-        end="model[0].bias.data = shadow[0]\ntorch.jit.script(model).save('averaged.pt')\nsys.exit()",
+        end=f"model[0].bias.data = shadow[0]\n{SAVE_PROGRAM}\nsys.exit()",
     ),
     "averager": epoch_loop(
         setup=AVERAGER, after_update="averaged = next(averager)", end="np.save(out / 'bias.npy', averaged)"
