@@ -299,7 +299,7 @@ os.kill(os.getpid(), 9)
 
 @pytest.mark.slow
 def test_a_worker_from_a_fork_server_exits_once_its_trainer_is_killed(job):
-    trainer = job.spawn(sys.executable, "-c", KILLED_TRAINER)
+    trainer = job.spawn(sys.executable, "-c", KILLED_TRAINER, PYTHONPATH=REPOSITORY)
     assert trainer.wait() == -9, job.logs()
     worker = int(re.search(r"worker (\d+)", trainer.output)[1])
     job.until(lambda: (stat := proc.find_stat(worker)) is None or stat.ended, "the worker's exit")
