@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from textwrap import indent
 
 import pytest
 
@@ -136,7 +137,9 @@ CORRECT = {
         "state.update(critic=critic, other=other)",
         after_update="other.zero_grad()\n(critic(batch).sum() * checkpointer.step).backward()\nother.step()",
     ),
-    "workers": epoch_loop(setup="loader = DataLoader(rows, 2, shuffle=True, num_workers=1)"),
+    # From Python 3.14 on, a loader's workers import the script.
+    "workers": "\nif __name__ == '__main__':\n"
+    + indent(epoch_loop(setup="loader = DataLoader(rows, 2, shuffle=True, num_workers=1)"), "    "),
     "logs": epoch_loop(
         after_update="print(time.time(), loss.item(), file=open(out / 'timed.txt', 'a'))\n"
         "print(checkpointer.step, loss.item(), file=open(out / 'losses.txt', 'a'))",
