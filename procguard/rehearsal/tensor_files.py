@@ -14,6 +14,7 @@ import struct
 import zipfile
 import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from math import isfinite, prod
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -34,6 +35,8 @@ _FLOAT_CODES = {
 }
 """The formats for ``struct``, by the names of the types in ``torch.save`` and in safetensors."""
 _BFLOAT16 = ("BFloat16Storage", "BF16")
+_EXPORTED_FLOATS = {6: "F16", 7: "F32", 8: "F64", 13: "BF16"}
+"""The names of the types that ``torch.export`` stores as numbers."""
 
 
 class Tensors(NamedTuple):
@@ -125,7 +128,20 @@ def _members_of(archive: zipfile.ZipFile) -> Tensors:
         if member.filename.endswith(".npy"):
             with archive.open(member) as file:
                 _add_array_sample(tensors, member.filename, file)
+        elif member.filename.endswith("_weights_config.json"):
+            _add_exported_samples(tensors, archive, member.filename)
     return tensors
+
+
+def _add_exported_samples(tensors: Tensors, archive: zipfile.ZipFile, index: str) -> None:
+    """Read the weights of a ``torch.export.save`` file, which ``index`` lists with their types."""
+    directory = index.rpartition("/")[0]
+    with suppress(LookupError, TypeError, ValueError):  # in another layout, the checksums remain
+        for weight in json.loads(archive.read(index))["config"].values():
+            if not weight["use_pickle"] and (dtype := _EXPORTED_FLOATS.get(weight["tensor_meta"]["dtype"])):
+                name = f"{directory}/{weight['path_name']}"
+                with archive.open(name) as file:
+                    tensors.add_sample(name, dtype, file.read(SAMPLE_BYTES))
 
 
 def _add_array_sample(tensors: Tensors, name: str, file: IO[bytes]) -> None:

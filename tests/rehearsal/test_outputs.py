@@ -73,6 +73,16 @@ def test_finite_floating_point_tensors_are_sampled(tmp_path, dtype):
     assert [output.samples for output in read_outputs(tmp_path).values()] == [expected] * 2
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_the_weights_of_an_exported_program_are_sampled(tmp_path, dtype):
+    torch = pytest.importorskip("torch", minversion="2.13")
+    model = torch.nn.Linear(3, 2, bias=False, dtype=getattr(torch, dtype))
+    torch.export.save(torch.export.export(model, (model.weight.detach().clone(),)), tmp_path / "model.pt2")
+    samples = read_outputs(tmp_path)["model.pt2"].samples
+    assert list(samples.values()) == [model.weight.flatten().tolist()]
+
+
 @pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
 def test_floating_point_arrays_are_sampled(tmp_path, dtype):
     np = pytest.importorskip("numpy")

@@ -231,6 +231,7 @@ def test_the_real_jobs_directories_stay_as_they_are(job):
 def test_the_script_cannot_change_the_real_jobs_directory(job, end):
     (job.directory / "named").mkdir()
     (job.directory / "named/final").write_text("real")
+    job.variables["TEST_QUICK_START"] = ""  # Triton's report of leaks could fill the excerpt of the log
     code, output = rehearse(job, epoch_loop(directory="'named'", end=end))
     assert code == 3 and "have it write to {out}" in output, output
     assert (job.directory / "named/final").read_text() == "real"
