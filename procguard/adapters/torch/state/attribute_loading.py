@@ -55,7 +55,7 @@ def load_members(
         reported = len(decoder.lost)
         aliases += [(path, key, member) for key, member in members.items() if tag_of(member) == "alias"]
         saved = {key: member for key, member in members.items() if tag_of(member) != "alias"}
-        if path == ROOTS or isinstance(owner, objects.CONTAINERS):
+        if path == ROOTS or (isinstance(owner, objects.CONTAINERS) and path not in graph.nodes):
             _load_items(decoder, path, owner, saved)
         elif owner is None:
             decoder.lost.append(path)

@@ -12,6 +12,9 @@ A *value* (a container, tensor, array or RNG) is saved whole with its owner, so 
 script's classes, or a library's object that has a ``state_dict`` or comes from its owner's library. Only
 roots and parts are watched. The *script* is all code outside of installed libraries, for which ``library_of``
 returns None.
+
+A ``frozendict`` counts as an object here, because checkpoints refer to it by its path. Its items are watched
+as the members of a ``FrozenItems``. They are searched last, so that no other object's path depends on them.
 """
 
 from __future__ import annotations
@@ -25,14 +28,16 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
+from itertools import islice
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 from torch.utils.data import Sampler
 
-from procguard.adapters.torch.state import objects
-from procguard.adapters.torch.state.values import DICTIONARIES, SCALARS
+from procguard.adapters.torch.state import objects, rng
+from procguard.adapters.torch.state.values import FROZEN_DICT, SCALARS
 from procguard.containment.error_log import record_skipped_value
 
 ITEMS_MAX = 10_000
@@ -44,8 +49,10 @@ ADDRESSES_FROM = 1 << 32
 """An integer key of at least this size is taken for the ``id`` of an object."""
 LIBRARY_DEPTH_MAX = 6
 """How many objects of libraries may follow each other on a path. Submodules do not count."""
+FROZEN_ITEMS = ".items()"
+"""Follows the path of a ``frozendict`` in the paths of its items."""
 
-_SEARCHED: tuple[type[Any], ...] = (*DICTIONARIES, list, tuple, deque)
+_MUTABLE = (dict, list, set, deque, bytearray, np.ndarray, torch.Tensor)
 _LEAVES = frozenset({*SCALARS, torch.Tensor})
 _OWN_OR_STANDARD = frozenset({None, *sys.stdlib_module_names})
 _REPORTING_LIBRARIES = frozenset(["procguard", "tensorboardX", "wandb", "mlflow", "evaluate"])
@@ -108,6 +115,8 @@ class ObjectGraph:
         self._getters: dict[str, Callable[[], Any]] = {}
         self._saved = set(map(id, saved))
         self._pending = deque[Node]()
+        self._postponed = deque[Node]()
+        """The items of each ``frozendict``."""
         counts = Counter[str]()
         # The search skips objects that have a name, so naming these first keeps them from being watched.
         for instance in excluded:
@@ -118,8 +127,9 @@ class ObjectGraph:
         for path, root in roots.items():
             for own_path, instance in self._objects_in(path, root, ITEMS_MAX):
                 self._watch(own_path, instance, is_data=path in data, library_depth=0)
-        while self._pending:
-            node = self._pending.popleft()
+                self._postpone_items(instance, is_data=path in data)
+        while self._pending or self._postponed:
+            node = (self._pending or self._postponed).popleft()
             try:
                 self._visit(node)
             except Exception as error:  # noqa: BLE001  # an unusual object must not end a healthy job
@@ -172,6 +182,22 @@ class ObjectGraph:
                 if id(value) in self._saved:
                     self.weights.append(own_path)
 
+    def _postpone_items(self, value: Any, *, is_data: bool) -> None:
+        """Watch the items of ``value`` that can change, if it is a ``frozendict``."""
+        if not isinstance(value, FROZEN_DICT):
+            return
+        path = f"{self.path_of(value)}{FROZEN_ITEMS}"
+        limit = DATA_ITEMS_MAX if is_data else ITEMS_MAX
+        members = dict(islice(_changeable_items(value), limit + 1))
+        if len(members) > limit or len(self.nodes) >= OBJECTS_MAX:
+            if not is_data:
+                self.unexamined.append(f"{path} (too large)")
+        elif members:
+            items = objects.FrozenItems(**members)
+            self._getters[path] = lambda: items
+            self.nodes[path] = Node(path, self._getters[path], is_data, with_tensors=False)
+            self._postponed.append(self.nodes[path])
+
     def _visit(self, node: Node) -> None:
         owner = node.get()
         # A dataset's transforms often come from another library, and may keep their own RNG.
@@ -184,27 +210,46 @@ class ObjectGraph:
                 is_part = objects.is_part_of(child, owner, follows_libraries=follows_libraries)
                 if is_part and depth <= LIBRARY_DEPTH_MAX and len(self.nodes) < OBJECTS_MAX:
                     self._watch(path, child, is_data=node.is_data, library_depth=depth)
-                    continue
-                self._name(path, child)
-                # A script can also attach an iterator to a model that a library has defined.
-                is_attached = hasattr(type(child), "__next__") and isinstance(owner, nn.Module)
-                if (is_attached or is_defined_by_script(owner, key)) and _may_hide_state(child):
-                    self.unexamined.append(f"{path} ({type(child).__name__})")
+                else:
+                    self._name(path, child)
+                    # A script can also attach an iterator to a model that a library has defined.
+                    is_attached = hasattr(type(child), "__next__") and isinstance(owner, nn.Module)
+                    if (is_attached or is_defined_by_script(owner, key)) and _may_hide_state(child):
+                        self.unexamined.append(f"{path} ({type(child).__name__})")
+                self._postpone_items(child, is_data=node.is_data)
 
     def _objects_in(self, path: str, value: Any, limit: int, nesting: int = 0) -> Iterator[tuple[str, Any]]:
         """Yield ``value`` or its items, if they are objects that have no name yet."""
         if type(value) in SCALARS or self.path_of(value) is not None or objects.is_dead_proxy(value):
             return
-        if not objects.is_value(value):
+        if _is_object(value):
             yield path, value
-        elif isinstance(value, _SEARCHED) and len(value) <= limit and nesting < NESTING_MAX:
-            items = list(value.items() if isinstance(value, DICTIONARIES) else enumerate(value))
+        elif isinstance(value, (dict, list, tuple, deque)) and len(value) <= limit and nesting < NESTING_MAX:
+            items = list(value.items() if isinstance(value, dict) else enumerate(value))
             for index, (key, item) in enumerate(items):
-                if _holds_no_object(item):
-                    continue
-                # Other keys may be or print an address, which differs in the next process.
-                name = key if type(key) is str or (type(key) is int and key < ADDRESSES_FROM) else index
-                yield from self._objects_in(f"{path}.{name}", item, limit, nesting + 1)
+                if not _holds_no_object(item):
+                    yield from self._objects_in(f"{path}.{_item_name(key, index)}", item, limit, nesting + 1)
+
+
+def _is_object(value: Any) -> bool:
+    return not objects.is_value(value) or isinstance(value, FROZEN_DICT)
+
+
+def _item_name(key: Any, index: int) -> str:
+    """Return an item's part of a path."""
+    # Other keys may be or print an address, which differs in the next process.
+    return str(key if type(key) is str or (type(key) is int and key < ADDRESSES_FROM) else index)
+
+
+def _changeable_items(container: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the items of a ``frozendict`` that can change in place, including those inside of its tuples."""
+    items = enumerate(container) if isinstance(container, tuple) else container.items()
+    for index, (key, item) in enumerate(items):
+        name = prefix + _item_name(key, index)
+        if isinstance(item, tuple):
+            yield from _changeable_items(item, f"{name}.")
+        elif _is_object(item) or isinstance(item, _MUTABLE) or rng.is_generator(item):
+            yield name, item
 
 
 def _holds_no_object(value: Any) -> bool:

@@ -60,6 +60,10 @@ class Declaration(NamedTuple):
     load: Callable[[Any], object]
 
 
+class FrozenItems(SimpleNamespace):
+    """Presents the items of a ``frozendict`` as attributes, which can only be restored in place."""
+
+
 def is_value(value: Any) -> bool:
     """Return whether the encoder saves ``value`` as a whole, so that its identity does not matter."""
     return isinstance(value, (*_VALUES, torch.Tensor)) or is_array(value) or rng.is_generator(value)
@@ -158,6 +162,8 @@ def _members_of_module(module: nn.Module, with_tensors: bool) -> dict[str, Any]:
 def assign(owner: Any, key: str, value: Any) -> None:
     """Set a member, without the side effects of ``__setattr__``, and even if the object is read-only."""
     name = key.removeprefix(TENSOR)
+    if isinstance(owner, FrozenItems):
+        raise TypeError(f"the item {key!r} of a frozendict cannot be replaced")
     if isinstance(owner, nn.Module) and name in internals.buffers_of(owner):
         internals.buffers_of(owner)[name] = value
     elif isinstance(owner, nn.Module) and key in internals.children_of(owner):

@@ -132,9 +132,13 @@ class FrozenDictionaries(Pattern):
         self.subclass = Weighting(scale=1.0)
         self.kept = frozendict(meter=Slotted(), losses=[])
         self.losses = self.kept["losses"]
+        self.nested = frozendict(inner=frozendict(pair=("steps", [])))
+        self.phases = [frozendict(milestones=[1]), frozendict(milestones=[2])]
+        self.phase = self.phases[0]
 
     def factor(self):
         counts = self.kept["meter"].count + len(self.kept["losses"]) + len(self.losses)
+        counts += len(self.nested["inner"]["pair"][1]) + self.phase["milestones"][0]
         return self.replaced["scale"] * self.subclass["scale"] * (1 + counts / 30)
 
     def after_step(self, step):
@@ -142,6 +146,8 @@ class FrozenDictionaries(Pattern):
         self.subclass = Weighting(scale=self.subclass["scale"] * 0.8)
         self.kept["meter"].count += 1
         self.kept["losses"].append(step)
+        self.nested["inner"]["pair"][1].append(step)
+        self.phase = self.phases[1]
 
 
 class SharedThroughTuples(Pattern):

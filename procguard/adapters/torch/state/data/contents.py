@@ -23,7 +23,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch.state.digests import digests
-from procguard.adapters.torch.state.graph import ObjectGraph
+from procguard.adapters.torch.state.graph import FROZEN_ITEMS, ObjectGraph
 from procguard.adapters.torch.state.objects import is_array, members_of
 from procguard.adapters.torch.state.signatures import is_dense
 from procguard.adapters.torch.state.values import SCALARS
@@ -118,7 +118,8 @@ def selection_of(graph: ObjectGraph) -> int:
     """
     checksums = []
     for node in graph.nodes.values():
-        if not node.is_data:
+        # Released checkpoints have a checksum that leaves out the items of a ``frozendict``.
+        if not node.is_data or FROZEN_ITEMS in node.path:
             continue
         for key, value in members_of(node.get()).items():
             is_table = is_array(value) or (type(value) is torch.Tensor and is_dense(value))
