@@ -28,6 +28,9 @@ WINDOW_BEFORE = 4
 WINDOW_AFTER = 16
 """How many collectives to report before and after a process group's first unfinished collective."""
 FRAMES_MAX = 40
+NAMING_SHARE_MAX = 0.01
+NAMING_WINDOW_S = 60.0
+"""Reading the names of new groups holds the GIL, so it gets at most that share of about this long a time."""
 COMPILATIONS = "_CompilationCallbackHandler__pending_callbacks_counter"
 COMPILATION_S_MAX = 600.0
 SIZE_VARIABLE = "TORCH_FR_BUFFER_SIZE"
@@ -109,6 +112,7 @@ class FlightRecorder:
         """The names of Gloo's groups by their key in ``position``, oldest group first."""
         self._named_keys: set[str] = set()
         """The keys that ``position`` had when those names were read."""
+        self._next_naming_at = float("-inf")
         self._is_active = False
         """Whether ``torch.distributed`` is known to be loaded, so that its dump functions can be called."""
         self._has_failed = False
@@ -201,15 +205,19 @@ class FlightRecorder:
             return None
         unfinished = {key for key, (enqueued, completed) in position.items() if enqueued > completed}
         if unfinished and position.keys() != self._named_keys:
+            if (began_at := time.monotonic()) < self._next_naming_at:
+                return None
             self._named_keys = set(position)
             self._read_gloo_names()
+            pause_s = (time.monotonic() - began_at) / NAMING_SHARE_MAX
+            self._next_naming_at = max(self._next_naming_at, began_at - NAMING_WINDOW_S) + pause_s
         # A group that was destroyed and created again keeps its name but gets a new key.
         newest = {name: key for key, name in self._gloo_names.items()}
         destroyed = self._gloo_names.keys() - {newest.get(name) for name in _group_names().values()}
         return bool(unfinished - destroyed)
 
     def _read_gloo_names(self) -> None:
-        """Only the individual collectives have both a group's key and its name. Takes milliseconds."""
+        """Only the individual collectives have both a group's key and its name. Can take 0.1 s."""
         try:
             if dump := self._dump_functions("_json").get("gloo"):
                 for entry in json.loads(dump(True, False)).get("entries", ()):

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from procguard.hook import flight_recorder
 from procguard.hook.flight_recorder import FlightRecorder, report_gap, turn_on
 
 NEW = "TORCH_FR_BUFFER_SIZE"
@@ -75,6 +76,7 @@ def test_a_new_backend_is_read_by_its_name_or_reported_once(recorded_as, warning
 
 DESTROYED_GROUP = """
 import sys, torch, torch.distributed as dist
+from procguard.hook import flight_recorder
 from procguard.hook.flight_recorder import FlightRecorder
 from tests.harness.waiting import until
 
@@ -126,3 +128,24 @@ def test_the_last_call_of_a_destroyed_group_is_not_pending(job, destroyed):
     ranks = [job.spawn(sys.executable, script, destroyed, rank, **{NEW: 2000}) for rank in range(2)]
     for rank in ranks:
         rank.finish()
+
+
+def test_a_script_that_creates_a_group_in_each_step_loses_little_time_to_dumps(monkeypatch):
+    clock = SimpleNamespace(now=0.0, dumping=0.0)
+
+    def dump():
+        clock.now += 0.1
+        clock.dumping += 0.1
+
+    monkeypatch.setattr(flight_recorder, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    recorder = FlightRecorder()
+    monkeypatch.setattr(recorder, "is_initialized", lambda: True)
+    monkeypatch.setattr(recorder, "position", lambda **_: {f"gloo/{clock.now}": (1, 0)})
+    monkeypatch.setattr(recorder, "_read_gloo_names", dump)
+    answers = []
+    while clock.now < 3600:
+        clock.now += 0.2
+        answers.append(recorder.has_pending_call())
+    assert answers[:5] == [True] * 5, "the groups of a script's start are named without delay"
+    assert set(answers[-100:]) == {True, None}
+    assert clock.dumping / clock.now == pytest.approx(0.01, rel=0.05)
