@@ -30,7 +30,13 @@ from tests.lighthouse.running import Lighthouse
 
 pytestmark = pytest.mark.release
 
-SCRIPT = "import sys; from tests.chaos.framework_replica import main; main(sys.argv[1])"
+SCRIPT = """
+import sys
+from tests.chaos.framework_replica import main
+
+if __name__ == "__main__":
+    main(sys.argv[1])
+"""
 """Imports the module after the fork, because it reads environment variables on import."""
 PRELOADED = {
     "loop": ["procguard.adapters.torch"],
@@ -66,7 +72,7 @@ class Replicas(Job):
             **variables,
         )
         self._framework = framework
-        self.write("replica.py", SCRIPT)
+        self._script = self.write("replica.py", SCRIPT)
         self._forkserver = ForkServer(
             "tests.harness.script_forkserver", "torch._dynamo", *PRELOADED[framework]
         )
@@ -77,7 +83,7 @@ class Replicas(Job):
 
     def start(self, name: str) -> None:
         self.running[name] = self.fork(
-            self._forkserver, self.directory, "replica.py", self._framework, REPLICA_GROUP_ID=name
+            self._forkserver, self.directory, self._script, self._framework, REPLICA_GROUP_ID=name
         )
         self._collected[name] = 0
 
