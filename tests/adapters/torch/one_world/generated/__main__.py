@@ -6,6 +6,7 @@ import argparse
 import gc
 import itertools
 import logging
+import multiprocessing
 import sys
 import traceback
 from collections import Counter
@@ -52,6 +53,8 @@ def main():
     parser.add_argument("--shrink", action="store_true", help="reduce each failing example")
     options = parser.parse_args()
     front_end = import_module(f"{__package__}.with_{options.front_end}")
+    # From Python 3.14 on, each of the loaders' many workers would otherwise import the framework again.
+    multiprocessing.set_forkserver_preload([front_end.__name__])
     torch.set_num_threads(1)
     for name in ("lightning.pytorch", "lightning.fabric", "transformers"):
         logging.getLogger(name).handlers = [logging.NullHandler()]
