@@ -16,10 +16,15 @@ from typing import Any
 
 def protect() -> None:
     """Make a server that has yet to start ignore SIGTERM. Its children do not inherit that."""
+    preload(__name__)
+
+
+def preload(module: str) -> None:
+    """Make a server that has yet to start import ``module``, after the modules that the script has chosen."""
     server: Any = vars(forkserver)["_forkserver"]
-    if __name__ not in server._preload_modules:
+    if module not in server._preload_modules:
         # ``set_forkserver_preload`` would reset the script's ``on_error``.
-        server._preload_modules = [*server._preload_modules, __name__]
+        server._preload_modules = [*server._preload_modules, module]
 
 
 def _ignore_sigterm() -> None:

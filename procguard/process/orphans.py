@@ -308,6 +308,11 @@ def _set_subreaper(on: bool) -> bool:
     return False
 
 
+def is_from_fork_server(pid: int) -> bool:
+    """Return whether the process is the fork server of ``multiprocessing``, or one of its children."""
+    return b"from multiprocessing.forkserver import main;" in (read_entry(f"{pid}/cmdline") or b"")
+
+
 # The helper processes below unlink shared memory after a worker exits. Killing a helper would leak the
 # memory, and a leaked segment with a fixed name would make every restart fail.
 

@@ -41,7 +41,13 @@ from procguard.process.exits import ExitKind, Stop, WorkerState, may_have_messag
 from procguard.process.lifecycle import Lifecycle, Stage
 from procguard.process.log_rotation import LogFiles
 from procguard.process.oom import OomWatch
-from procguard.process.orphans import OrphanFinder, OrphanSearch, ProcessId, is_resource_tracker
+from procguard.process.orphans import (
+    OrphanFinder,
+    OrphanSearch,
+    ProcessId,
+    is_from_fork_server,
+    is_resource_tracker,
+)
 from procguard.process.pid_file import PidFile
 from procguard.process.reaper import Reaper
 from procguard.process.records import Record, RecordBook, config_hash
@@ -265,7 +271,8 @@ class Worker:
                 if pidfd is None:
                     continue
                 self._orphans[orphan] = pidfd
-                self._orphan_count += 1
+                if not is_from_fork_server(orphan.pid):  # it outlives even a script that has made no error
+                    self._orphan_count += 1
                 self._context.loop.add_reader(pidfd, partial(self._orphan_ended, orphan))
                 if is_resource_tracker(orphan.pid):
                     self._resource_trackers.add(orphan)

@@ -393,6 +393,31 @@ def test_process_left_behind_by_a_daemonizing_worker_is_terminated_with_a_warnin
     assert "w0 left 1 process behind; it was terminated (a worker must run in the foreground)" in caplog.text
 
 
+USES_FORK_SERVER = """
+import multiprocessing, os, signal
+from multiprocessing import forkserver
+
+child = multiprocessing.get_context("forkserver").Process(target=int)
+child.start()
+child.join()
+os.kill(forkserver._forkserver._forkserver_pid, signal.SIGSTOP)  # like a server that is slow to exit
+print("server", forkserver._forkserver._forkserver_pid, flush=True)
+os._exit(0)
+"""
+
+
+def test_a_fork_server_that_outlives_its_script_is_terminated_without_a_warning(
+    manager, event_recorder, caplog
+):
+    manager.register_worker_config("w0", {"command": [sys.executable, "-c", USES_FORK_SERVER]})
+    manager.start_worker("w0")
+    assert event_recorder.end_of("w0").kind is ExitKind.CLEAN
+    assert manager.stop_worker("w0")
+    server = int(Path(manager.get_worker_status("w0").log_file).read_text().split()[-1])
+    assert (stat := proc.find_stat(server)) is None or stat.ended
+    assert "behind" not in caplog.text
+
+
 def test_child_of_a_shell_wrapper_gets_the_stop_signal_and_time_to_exit(
     manager: ProcessManager, tmp_path: Path
 ) -> None:

@@ -58,6 +58,8 @@ def protect_all_workers() -> None:
 @_best_effort()
 def protect_fork_server() -> None:
     fork_server.protect()
+    # The workers need this package. If the script does not import it, each would do so in every epoch.
+    fork_server.preload(__name__)
 
 
 def initialize_worker(initialize: Callable[[int], None] | None, worker: int) -> None:
