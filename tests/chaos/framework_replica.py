@@ -255,6 +255,6 @@ def main(framework: str) -> None:
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
     torch.manual_seed(SEED)
-    if framework != "loop":  # otherwise, the worker of each epoch would import the framework
-        torch.multiprocessing.set_start_method("fork", force=True)
+    # PyTorch's workers outlive a killed process if a fork server has started them, and no launcher runs here.
+    torch.multiprocessing.set_start_method("fork", force=True)
     TRAININGS[framework]()
