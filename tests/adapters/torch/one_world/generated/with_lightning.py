@@ -98,6 +98,8 @@ CONFLICTS = (
     ("ModelPruning", "WeightAveraging"),
 )
 """Lightning itself fails with both choices of such a pair."""
+EPOCHS_MAX = 100
+"""With ``max_epochs=-1``, Lightning itself never ends once a loader yields only empty epochs."""
 CLOCK_READERS = (
     "lightning.pytorch.callbacks.timer",
     "lightning.pytorch.callbacks.model_checkpoint",
@@ -153,6 +155,7 @@ def module_of(example, record):
             self.log("loss at the start", self.network.head.bias[0])
 
         def on_train_epoch_start(self):
+            assert self.current_epoch < EPOCHS_MAX, "the training does not end"
             sources.begin_phase(example, self.trainer.train_dataloader, self.current_epoch)
             self.log("loss before the epoch", self.network.head.bias[0])
 
