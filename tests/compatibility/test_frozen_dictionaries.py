@@ -32,8 +32,8 @@ model.best = None
 model.settings = Settings(scale=1)
 model.settings.uses = 0
 with Checkpointer("checkpoints", model, torch.optim.SGD(model.parameters())) as checkpointer:
-    print("references", model.phase is model.phases[1], model.best is model.meter)
-    print("counts", model.meter.count, model.settings.uses)
+    print(f"references {model.phase is model.phases[1]} {model.best is model.meter}")
+    print(f"counts {model.meter.count} {model.settings.uses}")
     model.phase = model.phases[1]
     model.best = model.meter
     model.meter.count += 1
