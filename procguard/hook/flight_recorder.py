@@ -30,7 +30,7 @@ WINDOW_AFTER = 16
 FRAMES_MAX = 40
 NAMING_SHARE_MAX = 0.01
 NAMING_WINDOW_S = 60.0
-"""Reading the names of new groups holds the GIL, so it gets at most that share of about this long a time."""
+"""Reading the names of new groups holds the GIL, so it may take only that share of this window."""
 COMPILATIONS = "_CompilationCallbackHandler__pending_callbacks_counter"
 COMPILATION_S_MAX = 600.0
 SIZE_VARIABLE = "TORCH_FR_BUFFER_SIZE"

@@ -76,7 +76,6 @@ def test_a_new_backend_is_read_by_its_name_or_reported_once(recorded_as, warning
 
 DESTROYED_GROUP = """
 import sys, torch, torch.distributed as dist
-from procguard.hook import flight_recorder
 from procguard.hook.flight_recorder import FlightRecorder
 from tests.harness.waiting import until
 

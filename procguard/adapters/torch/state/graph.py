@@ -228,26 +228,27 @@ class ObjectGraph:
             items = list(value.items() if isinstance(value, dict) else enumerate(value))
             for index, (key, item) in enumerate(items):
                 if not _holds_no_object(item):
-                    yield from self._objects_in(f"{path}.{_item_name(key, index)}", item, limit, nesting + 1)
+                    name = key if _is_stable(key) else index
+                    yield from self._objects_in(f"{path}.{name}", item, limit, nesting + 1)
 
 
 def _is_object(value: Any) -> bool:
     return not objects.is_value(value) or isinstance(value, FROZEN_DICT)
 
 
-def _item_name(key: Any, index: int) -> str:
-    """Return an item's part of a path."""
-    # Other keys may be or print an address, which differs in the next process.
-    return str(key if type(key) is str or (type(key) is int and key < ADDRESSES_FROM) else index)
+def _is_stable(key: Any) -> bool:
+    """Return False for a key that may be or print an address, which differs in the next process."""
+    return type(key) is str or (type(key) is int and key < ADDRESSES_FROM)
 
 
 def _changeable_items(container: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the items of a ``frozendict`` that can change in place, including those inside of its tuples."""
     items = enumerate(container) if isinstance(container, tuple) else container.items()
     for index, (key, item) in enumerate(items):
-        name = prefix + _item_name(key, index)
+        # The brackets keep a key from being taken for an attribute that is not saved, such as ``forward``.
+        name = f"{prefix}[{key!r}]" if _is_stable(key) else f"{prefix}[#{index}]"
         if isinstance(item, tuple):
-            yield from _changeable_items(item, f"{name}.")
+            yield from _changeable_items(item, name)
         elif _is_object(item) or isinstance(item, _MUTABLE) or rng.is_generator(item):
             yield name, item
 

@@ -135,10 +135,12 @@ class FrozenDictionaries(Pattern):
         self.nested = frozendict(inner=frozendict(pair=("steps", [])))
         self.phases = [frozendict(milestones=[1]), frozendict(milestones=[2])]
         self.phase = self.phases[0]
+        self.unusual_keys = frozendict({1: [], ("a",): [], "1": [], "forward": [], "ds_train": []})
 
     def factor(self):
         counts = self.kept["meter"].count + len(self.kept["losses"]) + len(self.losses)
         counts += len(self.nested["inner"]["pair"][1]) + self.phase["milestones"][0]
+        counts += sum(map(len, self.unusual_keys.values()))
         return self.replaced["scale"] * self.subclass["scale"] * (1 + counts / 30)
 
     def after_step(self, step):
@@ -148,6 +150,8 @@ class FrozenDictionaries(Pattern):
         self.kept["losses"].append(step)
         self.nested["inner"]["pair"][1].append(step)
         self.phase = self.phases[1]
+        for steps in self.unusual_keys.values():
+            steps.append(step)
 
 
 class SharedThroughTuples(Pattern):

@@ -99,7 +99,7 @@ CONFLICTS = (
 )
 """Lightning itself fails with both choices of such a pair."""
 EPOCHS_MAX = 100
-"""With ``max_epochs=-1``, Lightning itself never ends once a loader yields only empty epochs."""
+"""With ``max_epochs=-1``, Lightning itself never ends some trainings, such as that of seed 664077."""
 CLOCK_READERS = (
     "lightning.pytorch.callbacks.timer",
     "lightning.pytorch.callbacks.model_checkpoint",
