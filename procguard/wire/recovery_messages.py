@@ -57,7 +57,7 @@ class AttemptReport(NamedTuple):
     """A rank whose own gradients were not finite in the repeated step."""
 
 
-@optional_fields()
+@optional_fields("has_broken_link")
 class OpenIncident(NamedTuple):
     """The failures since the job last reached a new step."""
 
@@ -75,6 +75,8 @@ class OpenIncident(NamedTuple):
     """The nodes that the job has left, even if it has taken them back."""
     has_failed_warm: bool = False
     """Whether a warm attempt has failed before its first step."""
+    has_broken_link: bool = False
+    """Whether the job has had to keep both ends of a broken link."""
 
 
 @optional_fields()

@@ -51,6 +51,7 @@ from procguard.wire.messages import (
 from procguard.wire.node_list_messages import LeaseUpdate, NodeListAnswer, NodeListRequest
 from procguard.wire.outcome_messages import Departure, GroupReport, LaunchStatus
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
+from procguard.wire.recovery_messages import OpenIncident
 from procguard.wire.rendezvous_messages import (
     CancelCause,
     CancelKind,
@@ -521,6 +522,7 @@ def test_all_message_fields_declare_bounds_and_only_the_expected_fields_have_def
         },
         NodeHistory: {"suspects": (), "reasons": ()},
         Trial: {"followers": ()},
+        OpenIncident: {"has_broken_link": False},
         LeaseUpdate: {"predecessor": "", "predecessor_silent_s": 0.0},
         RunView: {"step": 0, "mirrored_step": None, "round": None, "drain_obstacle": ""},
         RunStatus: {"cancel_cause": None, "purpose": "", "excluded": (), "absences": ()},

@@ -75,6 +75,9 @@ def with_failure(before: JobHistory, report: AttemptReport, restart_count: int) 
 
 
 def retry_period_s(history: JobHistory) -> float:
+    # Without a restart, TCP would have waited about this long for the link, however new the job is.
+    if history.incident.has_broken_link:
+        return RETRY_S_MAX
     return min(RETRY_S_MAX, history.earlier_launches_s + history.trained_s)
 
 

@@ -100,6 +100,8 @@ def decide(attempt: Attempt, cluster: Cluster) -> NextAttempt:
     # 5. Choose how to restart.
     if has_moved:
         history = _with_replaced(history, replaced, report.ran_s, cluster)
+    if origin and any(set(link) <= set(placement.nodes) for link in origin.links):
+        history = history._replace(incident=history.incident._replace(has_broken_link=True))
     placed = cluster._replace(members=placement.nodes)
     has_spare = bool(nodes.spares(placement.history, placed, history.incident.nodes))
     retries_nan = _retries_nan(attempt, report, has_moved=has_moved, has_spare=has_spare)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from stress.nemesis.node_loss.job import lighthouse_host
 from tests.harness.devices import ON_GPU
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "standstill.py"
@@ -31,9 +32,12 @@ HOLD_S = 2
 
 
 class StandstillJob:
-    """Three ranks that have reached the function ``act``. ``is_quick`` shortens the wait for a deadlock."""
+    """Three ranks that have reached the function ``act``.
 
-    def __init__(self, job, act, *, nodes=1, is_quick=True):
+    ``is_quick`` shortens the wait for a deadlock. With ``is_ordered``, node 0 has the lighthouse and rank 0.
+    """
+
+    def __init__(self, job, act, *, nodes=1, is_quick=True, is_ordered=False):
         self._job = job
         if nodes > 1:
             if ON_GPU:
@@ -43,10 +47,13 @@ class StandstillJob:
         options = "--checkpoint-dir=run", f"--nnodes={nodes}", f"--nproc-per-node={3 // nodes}"
         common = {"arguments": [act], "launcher": (sys.executable, "-c", LAUNCHER)}
         common |= {"HOLD_S": HOLD_S} if is_quick else {}
-        self.launchers = [
-            job.launch(SCRIPT, *options, host=node if nodes > 1 else None, NODE=node, **common)
-            for node in range(nodes)
-        ]
+        self.launchers = []
+        for node in range(nodes):
+            node_rank = [f"--node-rank={node}"] if is_ordered else []
+            host = node if nodes > 1 else None
+            self.launchers.append(job.launch(SCRIPT, *options, *node_rank, host=host, NODE=node, **common))
+            if is_ordered:
+                job.until(lambda: lighthouse_host(job.directory / "run"), "node 0 has the lighthouse")
         for launcher in self.launchers:
             launcher.expect("Running")
         job.until(lambda: all(job.lines(f"pid.{rank}") for rank in range(3)), "the ranks train", 300)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
 from contextlib import closing, suppress
 from importlib.metadata import version
 
@@ -13,6 +14,7 @@ from packaging.version import Version
 from procguard.agent.hangs.links import LinkProbe
 from procguard.system.network.connections import Connection, connections_of
 from stress.nemesis.hosts import host_name
+from stress.nemesis.network import address
 from stress.nemesis.node_loss.job import lighthouse_host
 from tests.agent.hangs.standstill_job import StandstillJob
 from tests.harness.devices import ON_GPU
@@ -88,6 +90,9 @@ def test_without_a_spare_all_nodes_name_a_broken_link_and_wait_for_it_after_one_
     pytest.importorskip("torch")
     world = StandstillJob(job, "large_collective", nodes=3)
     ends = [node for node in range(3) if host_name(node) != lighthouse_host(job.directory / "run")]
+    for own, peer in (ends, reversed(ends)):  # as behind a router, new connections get no error
+        keep_address = "ip", "neighbor", "change", address(peer), "dev", "eth0", "nud", "permanent"
+        subprocess.run([*job.hosts.network.prefix(own), *keep_address], check=True)
     job.hosts.network.connect_pair(*ends, False)
     job.write("go")
     end = "|".join(map(host_name, ends))
@@ -97,3 +102,22 @@ def test_without_a_spare_all_nodes_name_a_broken_link_and_wait_for_it_after_one_
     world.await_samples(cause="BROKEN_LINK")
     job.hosts.network.connect_pair(*ends, True)
     assert all("1 failure" in output for output in world.finish())
+
+
+@pytest.mark.release
+def test_a_new_job_outlasts_a_broken_link_on_which_new_connections_fail_at_once(job):
+    """Under torchrun, the old connections would wait for the link for about 15 minutes."""
+    pytest.importorskip("torch")
+    world = StandstillJob(job, "large_collective", nodes=3, is_ordered=True)
+    network = job.hosts.network
+    ends = 1, 2  # both can reach rank 0's store, for which they would wait
+    network.connect_pair(*ends, False)
+    job.write("go")
+    launcher = world.launchers[0]
+    launcher.expect("the link between .* is down")
+    for node in ends:  # after a minute without an answer, the kernel would forget the peer's address too
+        subprocess.run([*network.prefix(node), "ip", "neighbor", "flush", "all"], check=True)
+    for restart in range(1, 5):  # the default limit is 3
+        launcher.expect(f"Starting restart {restart}")
+    network.connect_pair(*ends, True)
+    assert all("Finished" in output for output in world.finish())

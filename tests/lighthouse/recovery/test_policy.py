@@ -72,6 +72,22 @@ def test_restarts_back_off_for_as_long_as_the_job_has_trained(trained_s, earlier
     assert period_s <= last_began_s <= period_s + START_S
 
 
+@pytest.mark.parametrize(("spares", "is_awaited"), [("", True), ("s", False)])
+def test_even_a_new_job_retries_for_15_minutes_if_it_cannot_avoid_a_broken_link(spares, is_awaited):
+    job = Job(spares=spares)
+    job.fail(1, link=True)
+    pauses_s = [decision.pause_s for decision in job.restarts_until_the_end()]
+    last_began_s = sum(pauses_s) + START_S * (len(pauses_s) - 1)
+    assert (last_began_s >= 900) == is_awaited and job.decision.ends_job
+
+
+def test_the_retry_period_of_a_broken_link_ends_with_the_next_new_step():
+    job = Job()
+    job.fail(1, link=True)
+    job.fail(1)
+    assert len(job.restarts_until_the_end()) == 3
+
+
 def test_a_pause_is_explained_by_the_failures_and_the_time_that_is_left():
     job = Job()
     job.fail(50)
