@@ -25,7 +25,7 @@ OLDEST := .venv-oldest
 NEWEST := .venv-newest
 CUDA := .venv-cuda
 CUDA_LEGACY := .venv-cuda-legacy
-# Python 3.10 if it is installed, directly or with pyenv.
+# Python 3.10 if it is installed, directly or with pyenv. Before 3.10.15, a forked loader worker can deadlock.
 OLDEST_PYTHON ?= $(shell PYENV_VERSION=3.10 python3.10 -c 'import sys; print(sys.executable)' 2>/dev/null || echo $(PYTHON))
 # torchft, Ignite, NVRx and PyTorch 2.14 have no builds for Python 3.15, so their tests and the benchmarks use 3.11.
 PY311_PYTHON ?= $(shell PYENV_VERSION=3.11 python3.11 -c 'import sys; print(sys.executable)' 2>/dev/null)
