@@ -28,11 +28,14 @@ BATCH, SAMPLES = int(os.environ["BATCH"]), int(os.environ["SAMPLES"])
 torch.manual_seed(0)
 FEATURES = torch.randn(SAMPLES, 4)
 
+def is_standby_ready(events):  # it imports again when the workers have loaded further packages
+    return events.rfind("standby ready") > events.rfind("standby importing")
+
 def loss_of(layer, x, step):
     if (os.environ.get("REPLICA_GROUP_ID"), os.environ.get("RANK"), step) == ("1", "0", 4):
         if not Path("killed").exists():
             for events in Path().glob("logs/*replica1*/events.jsonl"):
-                while "standby ready" not in events.read_text():
+                while not is_standby_ready(events.read_text()):
                     time.sleep(0.2)
             Path("killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)

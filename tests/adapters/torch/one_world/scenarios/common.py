@@ -88,7 +88,7 @@ class Fault:
                 time.sleep(self._pause_s)
                 self._pause_s *= 2
             elif status.snapshot_step < completed and not is_copying():  # so all ranks have that snapshot
-                while self._kind == "warm" and "standby ready" not in launcher_events(Path()):
+                while self._kind == "warm" and not is_standby_ready(launcher_events(Path())):
                     time.sleep(0.1)
                 Path("fault.json").write_text(json.dumps([saved, status.snapshot_step]))
                 os.kill(os.getpid(), signal.SIGSTOP if self._kind == "node" else signal.SIGKILL)
@@ -99,6 +99,11 @@ def is_copying():
     from procguard.adapters.torch.checkpointing.saving.copying import Copier
 
     return any(type(found) is Copier and found._in_flight is not None for found in gc.get_objects())
+
+
+def is_standby_ready(events):
+    """The standby imports again when the workers have loaded further packages."""
+    return events.rfind("standby ready") > events.rfind("standby importing")
 
 
 def launcher_events(directory):
