@@ -35,6 +35,7 @@ def loss_of(layer, x, step):
     if (os.environ.get("REPLICA_GROUP_ID"), os.environ.get("RANK"), step) == ("1", "0", 4):
         if not Path("killed").exists():
             for events in Path().glob("logs/*replica1*/events.jsonl"):
+                time.sleep(5)  # the launcher sees this worker's last imports after two polls, a second apart
                 while not is_standby_ready(events.read_text()):
                     time.sleep(0.2)
             Path("killed").touch()
