@@ -86,6 +86,12 @@ def test_after_a_takeover_the_host_that_did_not_reconnect_is_blamed():
     assert account(partly_back, feed="second") == one_failure(LOST_UNSEEN)
 
 
+def test_a_takeover_adds_no_failure_for_a_replica_that_is_already_waiting_for_a_lost_node():
+    partly_back = event(EventKind.FAILURE, "healthy", "did not come back after the lighthouse restarted")
+    origin = event(EventKind.FAILURE_ORIGIN, "faulty", "faulty was lost")
+    assert account(TIMED_OUT, partly_back, TERMINATED, origin) == one_failure(TIMED_OUT.text)
+
+
 @pytest.mark.parametrize("order", [1, -1])
 def test_the_errors_on_a_surviving_host_are_not_the_root_cause_of_a_lost_one(order):
     partly_back = event(EventKind.FAILURE, "healthy", "did not come back after the lighthouse restarted")

@@ -186,7 +186,7 @@ def without_bystanders(record: LaunchRecord, event: FeedEvent) -> FeedEvent | No
         # Only some of its ranks have reconnected to a new lighthouse. ``event.hosts`` has those that did.
         if gone := tuple(host for host in member.hosts if host not in event.hosts):
             return event._replace(hosts=gone, text=LOST_UNSEEN, cause=EventCause.UNSEEN)
-    elif member is None and event.cause is EventCause.RANK_TERMINATED:
+    elif member is None and event.cause in (EventCause.RANK_TERMINATED, EventCause.NOT_BACK):
         # If the replica is already down because of another host, this rank was only waiting for that host.
         down = [incident for incident in record.incidents if is_down(incident, name)]
         if down and {*down[-1].hosts}.isdisjoint(event.hosts):
