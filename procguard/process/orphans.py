@@ -308,7 +308,19 @@ def _set_subreaper(on: bool) -> bool:
     return False
 
 
-def is_from_fork_server(pid: int) -> bool:
+def is_left_behind(pid: int) -> bool:
+    """Return whether an orphan is worth a message.
+
+    The helpers of ``multiprocessing`` are not, because they outlive even a script that has made no error.
+    """
+    if _is_from_fork_server(pid) or is_resource_tracker(pid):
+        return False
+    # This check is last, because a helper loses its command line as soon as it begins to exit.
+    stat = find_stat(pid)
+    return stat is not None and not stat.exiting
+
+
+def _is_from_fork_server(pid: int) -> bool:
     """Return whether the process is the fork server of ``multiprocessing``, or one of its children."""
     return b"from multiprocessing.forkserver import main;" in (read_entry(f"{pid}/cmdline") or b"")
 

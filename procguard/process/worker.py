@@ -45,7 +45,7 @@ from procguard.process.orphans import (
     OrphanFinder,
     OrphanSearch,
     ProcessId,
-    is_from_fork_server,
+    is_left_behind,
     is_resource_tracker,
 )
 from procguard.process.pid_file import PidFile
@@ -271,7 +271,7 @@ class Worker:
                 if pidfd is None:
                     continue
                 self._orphans[orphan] = pidfd
-                if not is_from_fork_server(orphan.pid):  # it outlives even a script that has made no error
+                if is_left_behind(orphan.pid):
                     self._orphan_count += 1
                 self._context.loop.add_reader(pidfd, partial(self._orphan_ended, orphan))
                 if is_resource_tracker(orphan.pid):
@@ -481,7 +481,6 @@ class Worker:
             if self._pid_file:
                 self._pid_file.remove(self._process.pid)
             self._process.close()
-        self._orphan_count -= len(self._resource_trackers)
         self._resource_trackers = set()
         self._kill_trackers_at = inf
         # A timer replaces the earlier one with the same key, so ``inf`` cancels it.

@@ -418,6 +418,26 @@ def test_a_fork_server_that_outlives_its_script_is_terminated_without_a_warning(
     assert "behind" not in caplog.text
 
 
+# A process whose main thread has exited looks like any other process in the middle of its exit.
+LEAVES_AN_EXITING_CHILD = """
+import ctypes, os, threading, time
+
+if (child := os.fork()) == 0:
+    threading.Thread(target=time.sleep, args=(1000,)).start()
+    ctypes.CDLL(None).pthread_exit(None)
+while open(f"/proc/{child}/cmdline").read():
+    time.sleep(0.01)
+"""
+
+
+def test_an_orphan_that_is_already_exiting_causes_no_warning(manager, event_recorder, caplog):
+    manager.register_worker_config("w0", {"command": [sys.executable, "-c", LEAVES_AN_EXITING_CHILD]})
+    manager.start_worker("w0")
+    assert event_recorder.end_of("w0").kind is ExitKind.CLEAN
+    assert manager.stop_worker("w0")
+    assert "behind" not in caplog.text
+
+
 def test_child_of_a_shell_wrapper_gets_the_stop_signal_and_time_to_exit(
     manager: ProcessManager, tmp_path: Path
 ) -> None:
