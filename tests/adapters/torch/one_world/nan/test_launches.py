@@ -9,6 +9,7 @@ import pytest
 
 pytest.importorskip("torch")
 
+from procguard.agent.group.wait_log import WAIT_LOG_INTERVAL_S
 from procguard.cli.stored_report import stored_report
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.harness.job import TORCHRUN
@@ -64,7 +65,9 @@ def launch_with_spare(job, *arguments):
     options = "--nnodes=3", "--checkpoint-dir=run", "--local-addr=127.0.0.1"
     options += (f"--rdzv-conf=lighthouse_port={reserve_ports()}",)
     nodes = [job.launch(SCRIPT, *options, arguments=arguments) for _ in range(4)]
-    job.until(lambda: any("is a spare" in node.output for node in nodes))
+    # If the spare's first line is about a slow lighthouse, its next one comes a whole interval later.
+    within_s = job.deadline_s + WAIT_LOG_INTERVAL_S
+    job.until(lambda: any("is a spare" in node.output for node in nodes), within_s=within_s)
     (job.directory / "hold").unlink()
     assert [node.wait(600) for node in nodes] == [0] * 4, job.logs()
     return "".join(node.output for node in nodes)
