@@ -232,7 +232,7 @@ def test_a_worker_and_its_children_are_killed_with_the_guard_if_configured(
 def reapers() -> list[int]:
     """Return the PIDs of the reapers that are children of this process."""
     children = proc.children_of(os.getpid()) or []
-    return [pid for pid in children if b"reaper_program.py" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    return [pid for pid in children if b"reaper_program.py" in (proc.read_entry(f"{pid}/cmdline") or b"")]
 
 
 @pytest.mark.core
