@@ -122,6 +122,11 @@ def _loader(line: str) -> Fault:
     )
 
 
+def _pool(line: str) -> Fault:
+    # A fork server first imports PyTorch. In a step, that would exceed the short progress timeout.
+    return Fault("pool.map(work, [1])", top=_function(line), prepare="pool = multiprocessing.Pool(2)")
+
+
 def _prefetcher(line: str) -> Fault:
     return Fault(
         top=f"""
@@ -229,8 +234,8 @@ FAULTS = {
     "loader-hang": _loader(SLEEP),
     "loader-gil": _loader(f"while True: {HOLD_GIL}"),
     "loader-raise": _loader(RAISE),
-    "pool-hang": Fault("multiprocessing.Pool(2).map(work, [1])", top=_function(SLEEP)),
-    "pool-raise": Fault("multiprocessing.Pool(2).map(work, [1])", top=_function(RAISE)),
+    "pool-hang": _pool(SLEEP),
+    "pool-raise": _pool(RAISE),
     # Exceptions and crashes
     "raise": Fault(RAISE),
     "ddp-raise": DDP._replace(fault="model(torch.ones(5))  # <-"),
