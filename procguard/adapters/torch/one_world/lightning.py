@@ -25,7 +25,7 @@ import logging
 import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, TypedDict
 
@@ -109,6 +109,10 @@ def use_all_ranks(trainer: Any) -> None:
     arguments = vars(connector).pop("procguard_arguments", None)
     if arguments is not None and (chosen := arguments_for_all_ranks(arguments, is_fitting=True)):
         trainer._accelerator_connector = type(connector)(**arguments | chosen)
+
+
+def _loaders_of(loop: Any) -> list[Any]:
+    return list(getattr(loop._combined_loader, "flattened", ()))
 
 
 class _LaterFields(TypedDict, total=False):
@@ -222,11 +226,19 @@ class _Loop:
         validation = self._epoch_loop.val_loop
         if validation._combined_loader is None or validation._should_reload_val_dl:
             self._validation_creation = creation_now(self._trainer)
-        return original(*args, **kwargs)
+        with self._replacing_validation_loaders():
+            return original(*args, **kwargs)
+
+    @contextmanager
+    def _replacing_validation_loaders(self) -> Iterator[None]:
+        validation = self._epoch_loop.val_loop
+        old = _loaders_of(validation)
+        yield
+        self._position.others_replaced(old, _loaders_of(validation))
 
     @property
     def _loaders(self) -> list[Any]:
-        return list(getattr(self._fit._combined_loader, "flattened", ()))
+        return _loaders_of(self._fit)
 
     def _begin_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
@@ -370,7 +382,8 @@ class _Loop:
             create_loaders_again(trainer, self._fit, creation)
         if validation := saved.get("validation_created"):
             trainer.validating = True
-            create_loaders_again(trainer, self._epoch_loop.val_loop, validation)
+            with self._replacing_validation_loaders():
+                create_loaders_again(trainer, self._epoch_loop.val_loop, validation)
             trainer.training = True
 
     def _begin_batches(self, original: Method, data_fetcher: Any, *args: Any, **kwargs: Any) -> Any:

@@ -110,6 +110,39 @@ class PersistentWorkers(Loop):
         self.validation = shuffled(2, num_workers=1, persistent_workers=True)
 
 
+def with_forked_workers():
+    return shuffled(2, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
+
+
+class DropsValidationWorkers(Loop):
+    def validate(self):
+        self.validation = with_forked_workers()
+        super().validate()
+        del self.validation
+
+
+class RenewsValidationWorkersBeforeTraining(Loop):
+    def begin_epoch(self, epoch):
+        self.validation = with_forked_workers()
+        super().validate()
+        self.model.train()
+
+    def validate(self):
+        pass
+
+
+class DropsBaselineWorkers(Loop):
+    """The baseline's loader looks like the validation's, which is reused."""
+
+    def set_up(self):
+        self.validation = with_forked_workers()
+
+    def begin_epoch(self, epoch):
+        if not epoch:
+            list(with_forked_workers())
+            list(self.validation)
+
+
 class Weighted(Loop):
     def set_up(self):
         sampler = data.WeightedRandomSampler(range(1, 11), 6, generator=torch.Generator().manual_seed(1))

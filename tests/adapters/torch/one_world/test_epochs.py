@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import Checkpointer
+from procguard.adapters.torch.state.data.other_loaders import OtherLoaders
 from procguard.adapters.torch.state.script import wrappers
 from procguard.errors import UsageError
 from tests.adapters.torch.one_world import loops
@@ -31,6 +32,12 @@ KINDS = [
 
 class Crash(Exception):
     pass
+
+
+@pytest.fixture(autouse=True)
+def own_loader_records(monkeypatch):
+    """A resumed job keeps the states of unread loaders after its end, and a reference must not get them."""
+    monkeypatch.setattr(OtherLoaders, "current", None)
 
 
 def plain_result(kind, epochs=EPOCHS):
@@ -82,6 +89,22 @@ def test_a_loop_keeps_its_result_with_a_crash_at_every_place(kind, tmp_path, cap
     assert result == plain_result(kind)
     assert all(0 <= after - before <= 2 for before, after in pairwise([*resumed_steps, loop.saver.step]))
     assert not alarms(caplog)
+
+
+class RenewsValidationWorkers(Loop):
+    def validate(self):
+        self.validation = loops.with_forked_workers()
+        super().validate()
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(
+    strict=True,
+    raises=AssertionError,
+    reason="After its first pass, a loader that the script will replace looks like one that it will reuse.",
+)
+def test_a_loop_that_holds_each_epochs_new_persistent_workers_keeps_its_result(tmp_path, caplog):
+    test_a_loop_keeps_its_result_with_a_crash_at_every_place(RenewsValidationWorkers, tmp_path, caplog)
 
 
 class Rotating(torch.utils.data.IterableDataset):

@@ -11,6 +11,9 @@ its first *pass* (iteration), and their RNG state continues from one pass to the
 4. At the third validation, ``before_pass`` finds the record by the description, and restores it. Loaders with
    the same description are matched in the order of their first passes.
 
+A script may instead create a loader for each evaluation, which must get no record. A snapshot therefore omits
+the loaders that the script has dropped. One that it still holds after a single pass is taken to be reused.
+
 The position inside such a pass is not saved. ``unfollowed`` detects a script that depends on it.
 """
 
@@ -49,6 +52,8 @@ class OtherLoaders:
         """What a snapshot holds of the loaders that have had no pass since the resume."""
         self._reused: set[str] = set()
         """The descriptions under which one loader has had several passes."""
+        self._before_resume: dict[str, list[LoaderTracker]] = {}
+        """The loaders that the restarted script has read on its way to the saved position."""
         self._first_generators: dict[LoaderTracker, int] = {}
         """A checksum of each loader's own RNGs before its first pass."""
         self.has_unsaved_position = False
@@ -59,15 +64,18 @@ class OtherLoaders:
 
     def before_pass(self, loader: DataLoader[Any]) -> None:
         """Register a loader at its first pass. After a resume, give its tracker the matching record."""
-        name = f"{type(loader.dataset).__name__} {loader.batch_size}"
         tracker = tracker_of(loader)
-        with suppress(TypeError):
-            name += f" {len(loader)}"
+        name = _description_of(loader)
         trackers = self._trackers.setdefault(name, [])
         if tracker in trackers:
             self._reused.add(name)
             return
         trackers.append(tracker)
+        if tracker in self._before_resume.get(name, ()):
+            self._reused.add(name)
+        elif self._before_resume.get(name) and name not in self._reused:
+            # The saved loader had a single pass, which another loader has already repeated.
+            self._pending[name] = list(_NEW_LOADER_PER_PASS)
         record = self._pending[name].pop(0) if self._pending.get(name) else None
         self._first_generators[tracker] = tracker.checksum_of_generators()
         # ``total`` counts the batches of all passes. If it is the same, the restarted script has repeated
@@ -92,6 +100,19 @@ class OtherLoaders:
         tracker.resume = record
         tracker.total = record["total"]
 
+    def forget(self, loader: Any) -> None:
+        """Drop the record of a loader that a framework has replaced, or its successor would get it."""
+        if not (isinstance(loader, DataLoader) and _has_persistent_workers(loader)):
+            return
+        tracker = tracker_of(loader)
+        name = _description_of(loader)
+        if tracker in self._before_resume.get(name, ()):
+            self._before_resume[name].remove(tracker)
+        if tracker in self._trackers.get(name, ()):
+            self._trackers[name].remove(tracker)
+        elif self._pending.get(name):
+            self._pending[name].pop(0)
+
     def find_unsaved_positions(self, saved: Collection[LoaderTracker]) -> None:
         """Set ``has_unsaved_position`` if another iterator was read on both sides of a snapshot.
 
@@ -108,13 +129,16 @@ class OtherLoaders:
             # has since adopted (*carried over*) that pass.
             trackers = [tracker for tracker in trackers if not tracker.was_carried_over]
             pending = self._pending.get(name, [])
-            if name in self._reused or len(trackers) + len(pending) <= 1:
-                records[name] = [*map(self._record_of, trackers), *pending]
+            held = [tracker for tracker in trackers if tracker.loader() is not None]
+            is_only_loader = held == trackers and len(trackers) + len(pending) <= 1
+            if name in self._reused or is_only_loader:
+                records[name] = [*map(self._record_of, held), *pending]
             else:
                 records[name] = list(_NEW_LOADER_PER_PASS)
         return OtherLoadersRecord(loaders=records, reused=sorted(self._reused))
 
     def load(self, record: OtherLoadersRecord) -> None:
+        self._before_resume = self._trackers
         self._trackers = {}
         self._first_generators = {}
         self._reused = set(record["reused"])
@@ -124,6 +148,17 @@ class OtherLoaders:
         record = tracker.save_between_passes(with_attributes=False)
         record["first_generators"] = self._first_generators[tracker]
         return record
+
+
+def _has_persistent_workers(loader: DataLoader[Any]) -> bool:
+    return bool(loader.persistent_workers and loader.num_workers)
+
+
+def _description_of(loader: DataLoader[Any]) -> str:
+    name = f"{type(loader.dataset).__name__} {loader.batch_size}"
+    with suppress(TypeError):
+        name += f" {len(loader)}"
+    return name
 
 
 @cache
@@ -138,7 +173,7 @@ def watch_loaders() -> None:
     def begin_pass(loader: DataLoader[Any]) -> Any:
         # A pass is tracked if it begins inside ``listening``, as those of the training loop do.
         is_tracked_already = current_listener() is not None
-        if is_tracked_already or not (loader.persistent_workers and loader.num_workers):
+        if is_tracked_already or not _has_persistent_workers(loader):
             return original(loader)
         if OtherLoaders.current is not None:
             OtherLoaders.current.before_pass(loader)

@@ -111,6 +111,12 @@ class DataPosition:
         """
         self._origins.follow(loaders)
 
+    def others_replaced(self, old: Sequence[Any], new: Sequence[Any]) -> None:
+        """Record that a framework has asked the script for its evaluation loaders again."""
+        for loader in old:
+            if self._others is not None and not any(loader is kept for kept in new):
+                self._others.forget(loader)
+
     def begin_epoch(self) -> None:
         """Move the origin to this instant, unless a generator has to be replayed from the old one."""
         self._origins.begin_epoch()

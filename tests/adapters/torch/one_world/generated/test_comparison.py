@@ -28,6 +28,7 @@ RARE_EXAMPLES = [
     ("checkpointer", {"limit": 1, "workers": PERSISTENT}),
     ("checkpointer", {"form": "stream", "limit": 1, "workers": PERSISTENT | {"num_workers": 1}}),
     ("checkpointer", {"form": "cycle", "peeks": True}),
+    ("checkpointer", {"form": "cycle", "recreates": True, "workers": PERSISTENT, "faults": [("stop", 0.22)]}),
     ("lightning", {"check_val_every_n_epoch": 2, "max_epochs": 4, "samples": 7}),
     (
         "lightning",
@@ -84,6 +85,15 @@ RARE_EXAMPLES = [
     ),
     ("lightning", {"form": "prefetches", "limit_train_batches": 1, "workers": PERSISTENT}),
     ("lightning", {"limit_val_batches": 1, "validation_workers": PERSISTENT}),
+    (
+        "lightning",
+        {
+            "reload_dataloaders_every_n_epochs": 1,
+            "validation_workers": PERSISTENT | {"num_workers": 1},
+            "samples": 13,
+            "faults": [("stop", 0.22)],
+        },
+    ),
     ("lightning", {"limit_val_batches": 3, "num_sanity_val_steps": 1, "validation_workers": PERSISTENT}),
     ("lightning", {"form": "endless", "workers": PERSISTENT}),
     ("lightning", {"form": "endless", "combined": "min_size"}),
