@@ -91,6 +91,29 @@ def test_a_loop_keeps_its_result_with_a_crash_at_every_place(kind, tmp_path, cap
     assert not alarms(caplog)
 
 
+class ShufflesToCount(torch.utils.data.SequentialSampler):
+    def __len__(self):
+        return len(torch.randperm(len(self.data_source)))
+
+
+class HasNoLength(torch.utils.data.SequentialSampler):
+    def __len__(self):
+        raise NotImplementedError
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sampler", [ShufflesToCount, HasNoLength])
+def test_measuring_a_loader_with_persistent_workers_does_not_affect_training(sampler, tmp_path):
+    class Validates(Loop):
+        def set_up(self):
+            rows = loops.Noisy(2)
+            workers = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
+            self.validation = DataLoader(rows, 2, sampler=sampler(rows), **workers)
+
+    expected = plain_result(Validates)  # first, because a finished job still follows such loaders
+    assert finish(Validates, tmp_path) == expected
+
+
 class RenewsValidationWorkers(Loop):
     def validate(self):
         self.validation = loops.with_forked_workers()

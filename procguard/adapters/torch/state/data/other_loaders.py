@@ -26,6 +26,7 @@ from typing import Any, ClassVar
 
 from torch.utils.data import DataLoader
 
+from procguard.adapters.torch.state import rng
 from procguard.adapters.torch.state.attributes import empty_record
 from procguard.adapters.torch.state.data.recording import unfollowed
 from procguard.adapters.torch.state.data.records import LoaderRecord, OtherLoadersRecord
@@ -156,7 +157,8 @@ def _has_persistent_workers(loader: DataLoader[Any]) -> bool:
 
 def _description_of(loader: DataLoader[Any]) -> str:
     name = f"{type(loader.dataset).__name__} {loader.batch_size}"
-    with suppress(TypeError):
+    # A sampler may shuffle to count its batches.
+    with suppress(TypeError, NotImplementedError), rng.preserved():
         name += f" {len(loader)}"
     return name
 
