@@ -6,6 +6,7 @@ import gc
 import multiprocessing
 import os
 import signal
+import sys
 import tempfile
 
 import pytest
@@ -29,9 +30,8 @@ for name in [name for name in os.environ if name.startswith(("PROCGUARD_", "TORC
 _runtime = tempfile.TemporaryDirectory(prefix="pg-")
 os.environ["PROCGUARD_RUNTIME_DIR"] = _runtime.name
 
-# From Python 3.14 on, a loader's workers come from a fork server. That imports a script's packages with the
-# main module, but pytest's has none, so each worker would import PyTorch.
-multiprocessing.set_forkserver_preload(["__main__", "pytest", "procguard.adapters.torch.state.data.workers"])
+FORK_SERVER_MODULES = ("__main__", "pytest", "procguard.adapters.torch.state.data.workers")
+FRAMEWORKS = ("accelerate", "datasets", "lightning.pytorch", "transformers.trainer")
 
 # Background jobs of a script ignore SIGINT and SIGQUIT, and nohup ignores SIGHUP. Child processes would
 # inherit that, and tests could not stop them with these signals.
@@ -54,6 +54,17 @@ def pytest_collection():
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def quick_start_of_loader_workers():
+    """From Python 3.14 on, a loader's workers come from a fork server.
+
+    That imports a script's packages with the main module, but pytest's has none. Each worker would import
+    PyTorch, and the frameworks that its test's module needs.
+    """
+    frameworks = [name for name in FRAMEWORKS if name in sys.modules]
+    multiprocessing.set_forkserver_preload([*FORK_SERVER_MODULES, *frameworks])
 
 
 @pytest.hookimpl(tryfirst=True)  # before Hypothesis reads its option
