@@ -130,6 +130,23 @@ def test_a_loop_that_holds_each_epochs_new_persistent_workers_keeps_its_result(t
     test_a_loop_keeps_its_result_with_a_crash_at_every_place(RenewsValidationWorkers, tmp_path, caplog)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "resumed_epoch", "warns"),
+    [
+        (RenewsValidationWorkers, 1, True),
+        (RenewsValidationWorkers, 2, False),
+        (loops.DropsValidationWorkers, 1, False),
+        (loops.PersistentWorkers, 1, False),
+    ],
+)
+def test_a_resume_warns_if_restored_workers_change_the_result(kind, resumed_epoch, warns, tmp_path, caplog):
+    expected = plain_result(kind, epochs=4)
+    finish(kind, tmp_path, resumed_epoch)
+    assert (finish(kind, tmp_path, epochs=4) != expected) == warns
+    assert ["has replaced a loader of Noisy" in each for each in alarms(caplog)] == [True] * warns
+
+
 class Rotating(torch.utils.data.IterableDataset):
     epoch = loaded = 0
 

@@ -13,12 +13,14 @@ its first *pass* (iteration), and their RNG state continues from one pass to the
 
 A script may instead create a loader for each evaluation, which must get no record. A snapshot therefore omits
 the loaders that the script has dropped. One that it still holds after a single pass is taken to be reused.
+If the resumed script then replaces it, a warning follows.
 
 The position inside such a pass is not saved. ``unfollowed`` detects a script that depends on it.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
@@ -37,6 +39,13 @@ from procguard.adapters.torch.state.data.tracker import (
     tracker_of,
 )
 
+_log = logging.getLogger(__name__)
+
+_WAS_NOT_REUSED = (
+    "The script has replaced a loader of %s, whose persistent workers the resume had restored. If it creates "
+    "a loader for each evaluation, the job now draws other random numbers than it would have without the "
+    "restart. Create that loader once, or remove persistent_workers=True."
+)
 _NEW_LOADER_PER_PASS = (None, None)
 """Saved if the script creates a loader for each evaluation. Each has new workers, so nothing is restored.
 With two entries, ``save`` still sees several loaders after a resume."""
@@ -53,6 +62,8 @@ class OtherLoaders:
         """What a snapshot holds of the loaders that have had no pass since the resume."""
         self._reused: set[str] = set()
         """The descriptions under which one loader has had several passes."""
+        self._assumed_reused: dict[str, LoaderTracker] = {}
+        """The loaders that have got the record of a single pass, and have had only one pass since."""
         self._before_resume: dict[str, list[LoaderTracker]] = {}
         """The loaders that the restarted script has read on its way to the saved position."""
         self._first_generators: dict[LoaderTracker, int] = {}
@@ -68,9 +79,12 @@ class OtherLoaders:
         tracker = tracker_of(loader)
         name = _description_of(loader)
         trackers = self._trackers.setdefault(name, [])
+        assumed = self._assumed_reused.pop(name, None)
         if tracker in trackers:
             self._reused.add(name)
             return
+        if assumed is not None and assumed.loader() is None:
+            _log.warning(_WAS_NOT_REUSED, type(loader.dataset).__name__)
         trackers.append(tracker)
         if tracker in self._before_resume.get(name, ()):
             self._reused.add(name)
@@ -83,6 +97,8 @@ class OtherLoaders:
         # every pass, such as Lightning's sanity check, so the workers are in the saved state already.
         if record and record["total"] != tracker.total:
             self._restore(tracker, record)
+            if name not in self._reused:
+                self._assumed_reused[name] = tracker
             self._reused.add(name)
             if record["workers"] and record["workers"]["are_lost"]:
                 tracker.report_lost_workers()
@@ -107,6 +123,7 @@ class OtherLoaders:
             return
         tracker = tracker_of(loader)
         name = _description_of(loader)
+        self._assumed_reused.pop(name, None)
         if tracker in self._before_resume.get(name, ()):
             self._before_resume[name].remove(tracker)
         if tracker in self._trackers.get(name, ()):
