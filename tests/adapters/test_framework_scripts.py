@@ -70,6 +70,7 @@ def steps_of_the_only_run(directory, tag):
     return sorted({event.step for event in runs.Scalars(run, tag)})
 
 
+@pytest.mark.release
 def test_lightning_step_count_best_checkpoint_and_logs_are_unaffected_by_a_killed_replica(compare, tmp_path):
     """``estimated_stepping_batches`` and the best checkpoint's file name match the baseline.
 

@@ -39,6 +39,7 @@ def weights_in(output):
     return digest
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_three_ranks_end_with_the_weights_of_torchrun_after_a_kill(job):
     ranks = "--nproc-per-node=3"

@@ -182,7 +182,7 @@ def options_for(script):
 with_and_without_noise = pytest.mark.parametrize("noise", ["", scripts.NOISE], ids=["exact", "noisy"])
 
 
-@pytest.mark.subset("saver.best-exact", "optimizer-noisy")
+@pytest.mark.subset("saver.best-exact")
 @with_and_without_noise
 @pytest.mark.parametrize("name", OMISSIONS)
 def test_a_late_omission_is_found_and_named(job, name, noise):

@@ -44,6 +44,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.release
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="the default start method is fork")
 def test_a_worker_does_not_import_procguard_itself(job):
     """That would delay each epoch by most of a second."""

@@ -70,7 +70,7 @@ def test_only_the_stated_wrong_result_is_an_expected_failure(tmp_path, monkeypat
         check(script, "resume_mid_epoch", tmp_path / "other", None)
 
 
-@pytest.mark.subset
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "restart"),

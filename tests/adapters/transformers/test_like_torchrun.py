@@ -62,7 +62,7 @@ def through_failures(new_job, program, ranks, **options):
     return results
 
 
-@pytest.mark.subset("language_model-1-{}")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("program", "ranks", "options"),
     [

@@ -46,7 +46,7 @@ for step in range(50):
 KINDS = ("sleep", "operation", "raise", "gil", "larger", "smaller", "segfault")
 
 
-@pytest.mark.subset("0", "4")
+@pytest.mark.subset("4")
 @pytest.mark.parametrize("seed", range(20))
 def test_both_nodes_report_the_rank_and_source_line_of_an_injected_hang_or_crash(
     run, lighthouse_address, seed

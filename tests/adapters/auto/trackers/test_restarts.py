@@ -84,6 +84,7 @@ def check_faults(experiment, faults):
     assert "cannot follow" not in experiment.output and "cannot be restored" not in experiment.output
 
 
+@pytest.mark.subset("transformers")
 @pytest.mark.parametrize("features", ["lightning.pytorch own", "transformers"])
 def test_kills_before_and_after_the_first_snapshot_and_a_preemption_leave_no_trace(job, server, features):
     check_faults(Experiment(job, server, features), "SIGKILL:4 SIGKILL:8 SIGTERM:10")

@@ -110,7 +110,7 @@ def forget_newest_mirror(keepers):
                 held.slot.clear()
 
 
-@pytest.mark.subset
+@pytest.mark.subset("2-launchers")
 @pytest.mark.parametrize("route", ["memory", "launchers", "other nodes"])
 @pytest.mark.parametrize("lost", [0, 2])
 def test_a_lost_nodes_rank_resumes_with_its_own_rng_state_from_a_mirror_without_weights(

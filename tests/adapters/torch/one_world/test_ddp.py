@@ -23,7 +23,7 @@ def server():
         yield server
 
 
-@pytest.mark.subset
+@pytest.mark.subset("checkpointer-zero", "lightning-powersgd")
 @pytest.mark.parametrize("feature", ["static_graph", "powersgd", "zero", "pruned", "local_sgd"])
 @pytest.mark.parametrize("front_end", ["checkpointer", "lightning"])
 def test_stops_change_nothing(front_end, feature, job, server):

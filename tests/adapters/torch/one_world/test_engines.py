@@ -21,7 +21,7 @@ def assert_resumes(world):
     assert world.result("saved", faults=FAULTS, CHECKPOINTS="run") == world.result("plain")
 
 
-@pytest.mark.subset("zero1 bf16", "zero3")
+@pytest.mark.subset("zero3")
 @pytest.mark.parametrize(
     "features",
     [
@@ -40,7 +40,7 @@ def test_fsdp1_resumes(features, job, server):
     assert_resumes(World(job, server, "engine", features))
 
 
-@pytest.mark.subset("zero2")
+@pytest.mark.release
 @pytest.mark.parametrize("features", ["zero2", "zero3"])
 def test_an_observed_trainer_resumes(features, job, server):
     world = World(job, server, "transformers", features)

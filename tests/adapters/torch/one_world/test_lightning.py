@@ -19,7 +19,7 @@ def server():
         yield server
 
 
-@pytest.mark.subset("old-package", "gan", "swa", "fsdp2", "workers persistent", "stateful")
+@pytest.mark.subset("fsdp2", "workers persistent")
 @pytest.mark.parametrize(
     "features",
     [
@@ -53,7 +53,7 @@ def test_a_resume_names_a_replaced_optimizer_and_submodule(job, server):
     assert "cannot be restored: module.network.middle.1, trainer.optimizers.0." in world.output
 
 
-@pytest.mark.subset("layers")
+@pytest.mark.release
 @pytest.mark.parametrize("features", ["layers", "layers flat", "layers recomputed"])
 def test_the_fsdp_strategy_resumes_exactly(features, job, server):
     world = World(job, server, "lightning", f"fsdp1 {features}")

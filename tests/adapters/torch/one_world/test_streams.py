@@ -251,7 +251,14 @@ LOADERS = {
 }
 
 
-@pytest.mark.subset
+@pytest.mark.subset(
+    "Counting-workers",
+    "StateInIterator-persistent",
+    "Stateless-main",
+    "ForgetsItsBuffer-main",
+    "FailsToLoad-main",
+    "without_duplicates-main",
+)
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize(
     "stream",
@@ -293,7 +300,7 @@ def test_a_hugging_face_stream_continues_exactly(tmp_path, shuffles, dispatches,
     check(create_loader, tmp_path, is_exact=not shuffles)
 
 
-@pytest.mark.subset("exact")
+@pytest.mark.release
 @pytest.mark.integration
 @pytest.mark.parametrize("features", ["exact", "exact workers", "inexact"])
 def test_three_ranks_continue_a_stream_that_rank_0_reads_for_all(job, features):

@@ -47,7 +47,8 @@ def assert_like(expected, directory, kind, kills):
     assert len(first_steps) == LAST[kind], "a training has started over"
 
 
-@pytest.mark.parametrize("is_killed", [pytest.param(False, marks=pytest.mark.release), True])
+@pytest.mark.subset("stages-True", "folds-True")
+@pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("kind", LAST)
 def test_each_training_keeps_its_result_with_kills_in_the_second_and_the_last(
     job, server, plain, kind, is_killed
@@ -73,7 +74,7 @@ def check_commands(directory, count):
     assert f"training-{count}" in run("export", str(directory.parent / "model.safetensors"))
 
 
-@pytest.mark.subset("pruning")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["pruning", "sqlite", "folds"])
 def test_the_launcher_ends_with_torchruns_results(job, kind):
     options = "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={RANKS}"

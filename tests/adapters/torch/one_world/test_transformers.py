@@ -18,7 +18,7 @@ def server():
         yield server
 
 
-@pytest.mark.subset("edits workers persistent", "stream", "best native", "twice")
+@pytest.mark.subset("stream", "best native")
 @pytest.mark.parametrize(
     "features",
     [
@@ -73,7 +73,7 @@ def test_fewer_ranks_with_more_accumulation_keep_the_number_of_steps(job, server
     assert (result["steps"], result["average"][1:]) == (18, [18, [0, 6, 12]])
 
 
-@pytest.mark.subset("fsdp1", "fsdp2 best")
+@pytest.mark.subset("fsdp2 best")
 @pytest.mark.parametrize("features", ["fsdp1", "fsdp1 flat", "fsdp2", "fsdp2 best"])
 def test_the_fsdp_options_resume_exactly(features, job, server):
     pytest.importorskip("accelerate", "1.6", reason="the Trainer passes fsdp_version, which it lacks")

@@ -16,7 +16,7 @@ def server():
         yield server
 
 
-@pytest.mark.subset("best native")
+@pytest.mark.release
 @pytest.mark.parametrize("features", ["edits", "epochs", "stream workers", "best native", "twice", "fsdp1"])
 def test_faults_change_nothing(features, job, server):
     world = World(job, server, "transformers", features)

@@ -28,7 +28,7 @@ def server():
         yield server
 
 
-@pytest.mark.subset
+@pytest.mark.subset("join-map", "cycle-stream")
 @pytest.mark.parametrize(
     ("way", "data"),
     [(way, data) for way in STEPS for data in ("map", "stream") if data == "stream" or "empty" not in way],

@@ -45,7 +45,12 @@ def in_order(steps):
     return reference.train([list(range(6 * step, 6 * step + 6)) for step in range(steps)])[0]
 
 
-@pytest.mark.subset
+@pytest.mark.subset(
+    "plain-2-False-zero_grad first-1-none",
+    "ddp-1-True-zero_grad last-2-reentrant",
+    "fsdp-bf16-2-False-zero_grad first-2-none",
+    "tp-1-True-zero_grad first-2-reentrant",
+)
 @pytest.mark.parametrize(tuple(PARAMETER_GRID), [*product(*PARAMETER_GRID.values()), *EXTRA_CASES])
 def test_weights_match_one_process_after_a_replica_is_killed_and_rejoins(
     job, mode, ranks, asynchronous, order, accumulation, checkpointing
