@@ -58,7 +58,8 @@ from procguard.adapters.torch.one_world.trainer_session import (
     wrap,
 )
 from procguard.adapters.torch.state.data.position import DataPosition, for_other_ranks
-from procguard.adapters.torch.state.data.records import PositionRecord
+from procguard.adapters.torch.state.data.recording.dataset_history import DatasetHistory
+from procguard.adapters.torch.state.data.records import DatasetChanges, PositionRecord
 from procguard.adapters.torch.state.data.replay import Source
 from procguard.adapters.torch.state.job import ScriptObjects
 from procguard.adapters.torch.state.object_values import decoded, encoded
@@ -125,6 +126,7 @@ class _LaterFields(TypedDict, total=False):
     """Whether ``train_dataloader`` has returned the same running generator again in its latest call."""
     epoch_began_at: int
     """The global step at the start of the current epoch."""
+    dataset_changes: DatasetChanges
 
 
 class LoopRecord(_LaterFields):
@@ -167,6 +169,9 @@ class _Loop:
         self._position = DataPosition(report_progress)
         self._creation = Creation(epoch=0, rng=None, numbers=[])
         self._validation_creation: Creation | None = None
+        self._datasets = DatasetHistory()
+        self._dataset_changes: DatasetChanges = {}
+        self._changes_to_restore: DatasetChanges = {}
         self._keeps_iterator = False
         self._epoch_began_at = 0
         self._skipped = self._total_batches = 0
@@ -211,6 +216,9 @@ class _Loop:
         layers = self._position.layers
         # A *hidden* iterator, such as a generator, has a position that cannot be read or reset.
         self._keeps_iterator = layers.belong_to(self._loaders) and bool(layers.kept_iterators().hidden)
+        if self._trainer.reload_dataloaders_every_n_epochs:
+            self._dataset_changes = self._datasets.before_tracking(self._loaders, self._changes_to_restore)
+            self._changes_to_restore = {}
         self._position.follow(self._loaders)
         result = original(*args, **kwargs)
         self._position.begin_epoch()
@@ -325,6 +333,7 @@ class _Loop:
             "loaders_created": (self._creation["epoch"], self._creation["rng"]),
             "numbers_before_loaders": self._creation["numbers"],
             "validation_created": self._validation_creation,
+            "dataset_changes": self._dataset_changes,
             "keeps_iterator": self._keeps_iterator,
             "epoch_began_at": self._epoch_began_at,
             "skipped": self._skipped,
@@ -379,6 +388,9 @@ class _Loop:
             self._creation = creation
             self._fit._last_train_dl_reload_epoch = epoch
         elif trainer.reload_dataloaders_every_n_epochs and epoch:
+            # With another number of ranks, the script may have given the dataset another shard.
+            if saved["ranks"] == trainer.world_size:
+                self._changes_to_restore = saved.get("dataset_changes", {})
             create_loaders_again(trainer, self._fit, creation)
         if validation := saved.get("validation_created"):
             trainer.validating = True

@@ -212,7 +212,7 @@ class Attributes:
         if is_exact:
             declaring = [watch for watch in self._watches.values() if watch.declares]
             record = self._record(lambda *_: False, declaring, copies=False, declared=True)
-            self._initial_state_dicts = _content(record["declared"])
+            self._initial_state_dicts = content_of(record["declared"])
 
     def _record_initial_values(self, watch: _Watch, owner: Any, members: dict[str, Any]) -> None:
         watch.declares = not self.graph.is_saved_by_caller(owner) and bool(objects.declaration_of(owner))
@@ -254,7 +254,7 @@ class Attributes:
         )
         record["members"].update(modes)
         for path, initial in list(self._initial_state_dicts.items()):
-            if _content(record["declared"].get(path)) == initial:
+            if content_of(record["declared"].get(path)) == initial:
                 del record["declared"][path]
             else:
                 del self._initial_state_dicts[path]
@@ -455,10 +455,13 @@ class Attributes:
                 attribute_loading.put_back_clock_readings(owner, readings[path])
                 attribute_loading.load_declared(decoder, path, owner, state_dict)
         if marks:
-            for path, members in record["members"].items():
-                if path in self._watches:
-                    self._watches[path].changed.update(members)
+            self.mark_as_changed(record)
         return sorted(set(decoder.lost))
+
+    def mark_as_changed(self, record: AttributesRecord) -> None:
+        for path, members in record["members"].items():
+            if path in self._watches:
+                self._watches[path].changed.update(members)
 
     def _adopt_rebuilt_containers(self, record: AttributesRecord) -> None:
         """Count a tuple that loading has rebuilt around its live items as the script's original one.
@@ -491,7 +494,7 @@ class Attributes:
         return [path for path in self._unexamined if not path.startswith(declaring)]
 
     def _state_dict_differs(self, owner: Any, saved: Any) -> bool:
-        return bool(_content(self._declared_state(ObjectEncoder(self.graph), owner)) != _content(saved))
+        return bool(content_of(self._declared_state(ObjectEncoder(self.graph), owner)) != content_of(saved))
 
     def _owner_at(self, path: str) -> Any:
         """Return the live object at a path, or None.
@@ -618,12 +621,12 @@ def _is_too_large(found: Any) -> bool:
     return type(found) is tuple and found[0] is _TOO_LARGE
 
 
-def _content(encoded: Any) -> Any:
+def content_of(encoded: Any) -> Any:
     """Return something that compares equal for encoded values with equal contents."""
     if isinstance(encoded, dict):
-        return {key: _content(item) for key, item in encoded.items()}
+        return {key: content_of(item) for key, item in encoded.items()}
     if isinstance(encoded, (list, tuple)):
-        return [_content(item) for item in encoded]
+        return [content_of(item) for item in encoded]
     if isinstance(encoded, torch.Tensor):
         return tensor_signature(encoded)
     return encoded.tobytes() if hasattr(encoded, "tobytes") else repr(encoded)

@@ -121,6 +121,11 @@ class Layers:
             objects.assign(self._layers[slot["owner"]](), slot["key"], iterator)
 
 
+def loaders_in(sources: Sequence[Any]) -> list[DataLoader[Any]]:
+    layers = _layers_of([source for source in sources if not objects.is_value(source)])
+    return [layer for layer in layers if issubclass(type(layer), DataLoader)]
+
+
 def _reads_dataset(layer: Any) -> bool:
     """Return whether a layer needs a tracker.
 

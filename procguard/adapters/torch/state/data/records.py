@@ -260,7 +260,18 @@ class FollowedRecord(_WrapperEntries):
     first_checksums: list[int]
 
 
-class ScriptLoadersRecord(TypedDict):
+DatasetChanges = dict[str, AttributesRecord]
+"""What training had changed in each of a loader's datasets before the script created that loader."""
+
+
+class _DatasetEntries(TypedDict, total=False):
+    """The checkpoints of earlier releases lack these."""
+
+    dataset_changes: dict[str, DatasetChanges]
+    """By the index of each loader that this epoch has created."""
+
+
+class ScriptLoadersRecord(_DatasetEntries):
     loaders: list[FollowedRecord | None]
     """None for a loader that has had no pass."""
     leader: int | None

@@ -38,7 +38,8 @@ from procguard.adapters.torch.state.data.caveats import CYCLE, UNFOLLOWED
 from procguard.adapters.torch.state.data.followed import Batches, FollowedLoader, Pass, rescaled
 from procguard.adapters.torch.state.data.interception import intercept, release
 from procguard.adapters.torch.state.data.other_loaders import OtherLoaders
-from procguard.adapters.torch.state.data.records import FollowedRecord, ScriptLoadersRecord
+from procguard.adapters.torch.state.data.recording.dataset_history import DatasetHistory
+from procguard.adapters.torch.state.data.records import DatasetChanges, FollowedRecord, ScriptLoadersRecord
 from procguard.system.logs import once_per_console
 
 _log = logging.getLogger(__name__)
@@ -99,6 +100,8 @@ class ScriptLoaders:
         self._report_progress = report_progress
         self._thread = threading.get_ident()
         self._others = OtherLoaders()
+        self._datasets = DatasetHistory()
+        self._dataset_changes: dict[str, DatasetChanges] = {}
         self._loaders_before_epoch: int | None = None
         """How many loaders were added before this epoch. None between two epochs."""
         self._by_first_request: list[FollowedLoader] = []
@@ -118,9 +121,19 @@ class ScriptLoaders:
     def add(self, loader: Any) -> None:
         """Follow a loader. If it is added during an epoch, it is dropped at the end of that epoch."""
         if not any(followed.loader is loader for followed in self.followed):
+            if self._loaders_before_epoch is not None:
+                self._continue_datasets_of(loader)
             followed = FollowedLoader(loader, self._generators, self._report_progress)
             self.followed.append(followed)
             intercept(loader, partial(self._begin_pass, followed))
+
+    def _continue_datasets_of(self, loader: Any) -> None:
+        index = str(len(self.followed))
+        saved: DatasetChanges = {}
+        # With another number of ranks, the script may have given the dataset another shard.
+        if self.saved is not None and self.saved["ranks"] == self._ranks:
+            saved = self.saved.get("dataset_changes", {}).get(index, {})
+        self._dataset_changes[index] = self._datasets.before_tracking([loader], saved)
 
     def begin_epoch(self) -> None:
         self._loaders_before_epoch = len(self.followed)
@@ -161,6 +174,7 @@ class ScriptLoaders:
             release(followed.loader)
             followed.latest = None
         self.followed = self.followed[:index]
+        self._dataset_changes = {}
         self._by_first_request = []
 
     # --- following ----------------------------------------------------------------------------------
@@ -345,6 +359,7 @@ class ScriptLoaders:
             others=self._others.save(except_for=()),
             ranks=self._ranks,
             batches_per_step=self._batches_per_step,
+            dataset_changes=dict(self._dataset_changes),
         )
 
     @property

@@ -75,6 +75,19 @@ RARE_EXAMPLES = [
             "faults": [("stop", 0.27)],
         },
     ),
+    *(
+        (
+            "lightning",
+            {
+                "overfit_batches": 3,  # so each reload wraps the same dataset in a new loader
+                "reload_dataloaders_every_n_epochs": 2,
+                "passes_loader": True,
+                "transform": kind,
+                "faults": [("crash", 0.8), ("crash", 0.94)],
+            },
+        )
+        for kind in sources.LATER_TRANSFORMS
+    ),
     ("lightning", {"keeps_gradients": True}),
     ("lightning", {"form": "endless", "max_epochs": -1, "enable_progress_bar": True}),
     ("lightning", {"max_time": {"seconds": 11}}),
