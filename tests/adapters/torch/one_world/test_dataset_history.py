@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import weakref
-from contextlib import suppress
 
 import pytest
 
@@ -15,7 +14,7 @@ from torch.utils.data import DataLoader, Subset
 
 from tests.adapters.torch.one_world.generated.sources import Compose, Scale, negated
 from tests.adapters.torch.one_world.loops import Loop, Noisy
-from tests.adapters.torch.one_world.test_epochs import Crash, alarms, finish, plain_result, saved
+from tests.adapters.torch.one_world.test_epochs import check_crashes_at_every_place, finish, plain_result
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 EPOCHS = 4
@@ -130,20 +129,7 @@ class OpensFileOnFirstUse(KeepsDataset):
 
 @pytest.mark.parametrize("kind", [WrapsInNewSubset, AlternatesStages, *KeepsDataset.__subclasses__()])
 def test_a_crash_at_every_place_changes_nothing(kind, tmp_path, caplog):
-    places, result = set(), None
-
-    def crash_once(place):
-        if place not in places:
-            places.add(place)
-            raise Crash
-
-    while result is None:
-        loop = saved(kind, tmp_path, crash_once, checkpoint_every=1)
-        with suppress(Crash), loop.saver:
-            loop.run(loop.saver.epochs(EPOCHS))
-            result = loop.result()
-    assert result == plain_result(kind, EPOCHS)
-    assert not alarms(caplog)
+    check_crashes_at_every_place(kind, tmp_path, caplog, EPOCHS)
 
 
 @pytest.mark.parametrize("kind", [AlternatesNumber, pytest.param(SetsObjectOnce, marks=LACKS_LOADER)])

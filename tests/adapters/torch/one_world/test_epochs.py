@@ -71,8 +71,7 @@ def test_a_loop_keeps_its_result_without_a_fault_and_when_its_limit_is_raised(ki
     assert not alarms(caplog)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_loop_keeps_its_result_with_a_crash_at_every_place(kind, tmp_path, caplog):
+def check_crashes_at_every_place(kind, directory, caplog, epochs=EPOCHS):
     places, resumed_steps, result = set(), [], None
 
     def crash_once(place):
@@ -81,14 +80,19 @@ def test_a_loop_keeps_its_result_with_a_crash_at_every_place(kind, tmp_path, cap
             raise Crash
 
     while result is None:
-        loop = saved(kind, tmp_path, crash_once, checkpoint_every=1)
+        loop = saved(kind, directory, crash_once, checkpoint_every=1)
         resumed_steps.append(loop.saver.step)
         with suppress(Crash), loop.saver:
-            loop.run(loop.saver.epochs(EPOCHS))
+            loop.run(loop.saver.epochs(epochs))
             result = loop.result()
-    assert result == plain_result(kind)
+    assert result == plain_result(kind, epochs)
     assert all(0 <= after - before <= 2 for before, after in pairwise([*resumed_steps, loop.saver.step]))
     assert not alarms(caplog)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_loop_keeps_its_result_with_a_crash_at_every_place(kind, tmp_path, caplog):
+    check_crashes_at_every_place(kind, tmp_path, caplog)
 
 
 class ShufflesToCount(torch.utils.data.SequentialSampler):
@@ -127,7 +131,7 @@ class RenewsValidationWorkers(Loop):
     reason="After its first pass, a loader that the script will replace looks like one that it will reuse.",
 )
 def test_a_loop_that_holds_each_epochs_new_persistent_workers_keeps_its_result(tmp_path, caplog):
-    test_a_loop_keeps_its_result_with_a_crash_at_every_place(RenewsValidationWorkers, tmp_path, caplog)
+    check_crashes_at_every_place(RenewsValidationWorkers, tmp_path, caplog)
 
 
 @pytest.mark.slow
