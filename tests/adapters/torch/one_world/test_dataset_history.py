@@ -127,6 +127,22 @@ class OpensFileOnFirstUse(KeepsDataset):
         self.loader, self.dataset = None, self.Lazy(4)
 
 
+class ChoosesSourceOnce(KeepsDataset):
+    """Neither name is a file."""
+
+    class Named(Noisy):
+        def __getitem__(self, index):
+            return super().__getitem__(index) / len(self.source)
+
+    def set_up(self):
+        self.loader, self.dataset = None, self.Named(4)
+        self.dataset.source = "corpus/easy"
+
+    def begin_epoch(self, epoch):
+        if epoch == 1:
+            self.dataset.source = "corpus/harder"
+
+
 @pytest.mark.parametrize("kind", [WrapsInNewSubset, AlternatesStages, *KeepsDataset.__subclasses__()])
 def test_a_crash_at_every_place_changes_nothing(kind, tmp_path, caplog):
     check_crashes_at_every_place(kind, tmp_path, caplog, EPOCHS)

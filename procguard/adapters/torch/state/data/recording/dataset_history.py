@@ -8,12 +8,15 @@ restart, that call returns the dataset to the saved state before the tracker fir
 
 from __future__ import annotations
 
+import logging
+import os
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
+from procguard.adapters.torch import internals
 from procguard.adapters.torch.state import objects
 from procguard.adapters.torch.state.attribute_loading import ROOTS
 from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord, content_of
@@ -24,6 +27,7 @@ from procguard.adapters.torch.state.object_values import REMOVED, ObjectEncoder,
 from procguard.adapters.torch.state.signatures import TooLarge, signature
 from procguard.containment.error_log import skipping_unusual_values
 
+_log = logging.getLogger(__name__)
 _ROOT = "dataset"
 
 
@@ -77,19 +81,41 @@ def _changes_in(attributes: Attributes) -> AttributesRecord:
 
 
 def _restore(attributes: Attributes, saved: AttributesRecord) -> None:
-    """Leave the members alone that the restarted script has set again, because it may refer to them."""
-    differing = {
+    graph = attributes.graph
+    needed = {
         path: {
-            key: encoded
-            for key, encoded in members.items()
-            if has_omission(encoded)
-            or content_of(encoded) != content_of(_by_value(attributes.graph, path, key))
+            key: encoded for key, encoded in members.items() if _needs_restoring(graph, path, key, encoded)
         }
         for path, members in saved["members"].items()
-        if path in attributes.graph.nodes
+        if path in graph.nodes
     }
-    attributes.apply({**saved, "members": differing})
+    attributes.apply({**saved, "members": needed})
     attributes.mark_as_changed(saved)
+
+
+def _needs_restoring(graph: ObjectGraph, path: str, key: str, saved: Any) -> bool:
+    own = _by_value(graph, path, key)
+    # The script may stage each epoch's files in a directory that differs in each process.
+    saved_files = _files_in(saved)
+    missing = [file for file in saved_files if not os.path.exists(file)]
+    replacements = [file for file in _files_in(own) if file not in saved_files and os.path.exists(file)]
+    if missing and replacements:
+        _log.warning(
+            "Before the restart, %s named %r, which does not exist here. It keeps the script's %r.",
+            join(path, key),
+            missing[0],
+            replacements[0],
+        )
+        return False
+    # The script may refer to a value that it has set again, so an equal one stays too.
+    return has_omission(saved) or content_of(saved) != content_of(own)
+
+
+def _files_in(encoded: Any) -> list[str]:
+    """Also return their directories, because the script may not have written a file yet."""
+    # A word without a separator, such as ``train``, may name a directory by chance.
+    files = [leaf for leaf in internals.tree_leaves(encoded) if type(leaf) is str and os.sep in leaf]
+    return [*files, *map(os.path.dirname, files)]
 
 
 def _by_value(graph: ObjectGraph, path: str, key: str) -> Any:
