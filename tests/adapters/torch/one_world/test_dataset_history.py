@@ -121,6 +121,7 @@ class OpensFileOnFirstUse(KeepsDataset):
         def __getitem__(self, index):
             if not self.is_open:
                 self.file, self.is_open = open(__file__, "rb"), True  # noqa: SIM115
+                weakref.finalize(self, self.file.close)
             return super().__getitem__(index) * self.file.readable()
 
     def set_up(self):
