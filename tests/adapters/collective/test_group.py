@@ -195,9 +195,13 @@ def test_aborting_earlier_or_later_quorum_ids_does_not_affect_the_current_quorum
 def test_configuring_a_new_quorum_aborts_a_pending_allreduce_of_the_previous_quorum(ranks: Ranks) -> None:
     groups = ranks.connected(2)
     old = groups[0].allreduce([np.ones(1)])
-    ranks.configure(groups, 2)
+    handles = [group.handle() for group in groups]
+    # If rank 1 left the quorum first, the allreduce would fail on the closed connection instead.
+    first = ranks.start(groups[0].configure, handles, 0, 2, LONG)
     with pytest.raises(CollectiveAborted, match=r"quorum 0\.2"):
         old.wait()
+    groups[1].configure(handles, 1, 2, LONG)
+    first.result(DEADLINE_S)
     assert_works(ranks, groups)
 
 
