@@ -212,10 +212,10 @@ $(CUDA)/.ready $(CUDA_LEGACY)/.ready: %/.ready: $(REQUIREMENTS) %/.torch-ready
 	-$(@D)/bin/python -c 'import $(LATE_IMPORTS), procguard.adapters.lightning, procguard.adapters.transformers'
 	touch $@
 
-# The process group contract, with killed peers. The NCCL cases need three GPUs and are skipped without them.
+# Uses the packages that PYTHON already has, and downloads nothing. ONLY='graph ddp-*' selects scenarios.
 .PHONY: test-gpu
-test-gpu: $(TORCH_READY) $(READY) ## Test the process groups on three real GPUs
-	$(BIN)/python -m pytest -q tests/adapters/torch/test_contract.py
+test-gpu: ## Test training and recovery on one real GPU, or more, in eight minutes
+	$(PYTHON) -m tests.gpu $(ONLY:%='%')
 
 # The pictures in docs/img, of real processes: two minutes. Needs chromium and pngquant.
 screenshots: $(READY) ## Regenerate the pictures in docs/img

@@ -111,7 +111,9 @@ def patient_lighthouse():
 
 @pytest.fixture
 def job(tmp_path):
-    with Job(tmp_path, PYTHONPATH=REPOSITORY, TMPDIR=tmp_path) as job:
+    # Keep the inherited entries, which may hold dependencies from ``pip install --target``.
+    search_path = os.pathsep.join(filter(None, [str(REPOSITORY), os.environ.get("PYTHONPATH")]))
+    with Job(tmp_path, PYTHONPATH=search_path, TMPDIR=tmp_path) as job:
         yield job
 
 

@@ -1,19 +1,19 @@
 """The pytest plugin that selects the tests of one world that also run on emulated GPUs.
 
 Their scripts take the device from ``tests.harness.devices``. The release check runs all but ``IN_CI``.
+``tests/gpu/scenarios.py`` selects the cases that also run on a real GPU.
 """
 
 from __future__ import annotations
 
 import pytest
 
-TABLES = (
-    "tests/adapters/torch/one_world/test_patterns.py",
-    "tests/adapters/torch/one_world/scenarios",
-    "tests/adapters/torch/one_world/nan/test_launches.py",
-    "tests/agent/hangs/test_deadlocks.py",
-    "tests/no_harm/test_standstills.py",
-)
+PATTERNS = "tests/adapters/torch/one_world/test_patterns.py"
+SCENARIOS = "tests/adapters/torch/one_world/scenarios"
+NAN = "tests/adapters/torch/one_world/nan/test_launches.py"
+DEADLOCKS = "tests/agent/hangs/test_deadlocks.py"
+STANDSTILLS = "tests/no_harm/test_standstills.py"
+TABLES = (PATTERNS, SCENARIOS, NAN, DEADLOCKS, STANDSTILLS)
 IN_CI = (
     "test_a_pattern_survives_two_stops[with_checkpointer-",
     "test_a_certain_deadlock_is_named_and_restarted_without_the_timeout[metric_on_one_rank-",

@@ -559,7 +559,8 @@ def rank_by_rank(variant):
 
 def killed_peer(backend, moment):
     """Run three replicas and kill the last one. Return the averages of the committed steps."""
-    device = torch.device("cpu" if backend == "gloo" else f"cuda:{replica() if backend == 'nccl' else 0}")
+    gpu = replica() % torch.cuda.device_count() if backend == "nccl" else 0
+    device = torch.device("cpu" if backend == "gloo" else f"cuda:{gpu}")
     if device.type == "cuda":
         torch.cuda.set_device(device)
     group = ProcessGroupNCCL() if backend == "nccl" else ProcessGroupGloo()

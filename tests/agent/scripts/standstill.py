@@ -20,7 +20,7 @@ import torch.distributed as dist  # noqa: E402
 
 from procguard.adapters.torch import Checkpointer  # noqa: E402
 from procguard.system.cuda.threads import in_stream  # noqa: E402
-from tests.harness.devices import BACKEND, DEVICE, ON_GPU, select_device  # noqa: E402
+from tests.harness.devices import BACKEND, DEVICE, ON_GPU, occupy_until, select_device  # noqa: E402
 
 
 def ones(size):
@@ -39,9 +39,7 @@ def evaluation():
 
 def long_kernel():
     if ON_GPU:
-        from tests.cuda.emulator import kernels
-
-        kernels.occupy_until(Path("go"))
+        occupy_until(Path("go"))
         ones(1).item()
     else:
         pause()
@@ -60,12 +58,10 @@ def long_kernel_during_an_asynchronous_collective():
 
 def event_before_a_collective():
     """Rank 0 waits for a long kernel, and not for the collective that it has queued behind it."""
-    from tests.cuda.emulator import kernels
-
     hosts = dist.new_group(backend="gloo")
     metric = ones(1)
     if rank == 0:
-        kernels.occupy_until(Path("go"))
+        occupy_until(Path("go"))
         event = torch.cuda.current_stream().record_event()
         dist.all_reduce(metric)
         event.synchronize()
