@@ -33,6 +33,7 @@ PARTS = (
     "py311",
     "cuda",
     "cuda-legacy",
+    "gpu-tiny",
     "newest",
     "environments",
     "generated",
@@ -69,6 +70,8 @@ def commands(part, seed, workers):
         tests = f".venv-{part}/bin/python", "-m", "tests.cuda", "-q", f"--tier={CUDA_TIERS[part]}"
         yield *tests, "-m", "not alone", "-n2"
         yield *tests, "-m", "alone"
+    elif part == "gpu-tiny":
+        yield *PYTHON, "tests.gpu", "--tiny"
     elif part == "newest":
         yield "make", "test-newest"
     elif part == "environments":

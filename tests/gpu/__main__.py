@@ -56,6 +56,11 @@ def select(scenarios, patterns, parser):
     return selected
 
 
+def require(modules, parser):
+    if missing := machine.missing_packages(modules):
+        parser.error(f"{sys.executable} lacks packages. Run: pip install {' '.join(missing)}")
+
+
 def run(scenarios, options, gpus):
     from procguard.demo.processes import CLEARED_PREFIXES
     from procguard.system.kernel_calls import sched_getaffinity
@@ -90,8 +95,7 @@ def run(scenarios, options, gpus):
 def main():
     parser = create_parser()
     options = parser.parse_args()
-    if missing := machine.missing_packages():
-        parser.error(f"{sys.executable} lacks packages. Run: pip install {' '.join(missing)}")
+    require(machine.PACKAGES, parser)
     if options.jobs is not None and options.jobs < 1:
         parser.error(f"--jobs is {options.jobs}, but must be at least 1")
     from tests.gpu.scenarios import SCENARIOS  # this needs the packages
@@ -100,6 +104,7 @@ def main():
     if options.list:
         print(*scenarios, sep="\n")
         return 0
+    require({package for scenario in scenarios.values() for package in scenario.packages}, parser)
     gpus = None if options.tiny or options.emulated else machine.find_gpus()
     if gpus and not gpus.names:
         parser.error("PyTorch finds no GPU. Pass --tiny to run the scenarios on CPUs.")

@@ -22,6 +22,7 @@ def write_archive(directory, path, *, first):
 
     with path.open("wb") as output, tarfile.open(fileobj=output, mode="w:gz") as archive:
         for file in sorted(find_logs(directory), key=priority):
+            archive.fileobj.flush()  # the compressor has a buffer
             if output.tell() > ARCHIVE_BYTES_MAX:
                 break
             content = read_ends(file)

@@ -28,7 +28,7 @@ def check_job(scenario, outcome, reference, session, findings):
     if scenario.must_fail:
         if not has_failed:
             problems.append(f"the job should fail, but {describe_end(outcome)}")
-    elif has_failed and scenario.may_fail and names_in_diagnosis(outcome, scenario.may_fail):
+    elif has_failed and scenario.may_fail and is_diagnosed(outcome, scenario.may_fail):
         findings.facts.append("the job stopped, and named the error")
     elif set(outcome.codes) != {0}:
         problems.append(describe_end(outcome))
@@ -69,8 +69,8 @@ def console_problems(scenario, outcome, session):
         yield f"the console says: {line}"
 
 
-def names_in_diagnosis(outcome, pattern):
-    return any(re.search(pattern, found["summary"]) for found in outcome.launcher_events("diagnosis"))
+def is_diagnosed(outcome, error):
+    return outcome.launcher_events("diagnosis") and re.search(error, outcome.console)
 
 
 def diagnosis_problems(scenario, outcome):

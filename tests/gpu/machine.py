@@ -11,23 +11,19 @@ from importlib.metadata import version
 from importlib.util import find_spec
 
 PACKAGES = {
-    "accelerate": "accelerate",
     "click": "click",
     "hypothesis": "hypothesis",
-    "lightning": "lightning",
     "msgspec": "msgspec",
     "numpy": "numpy",
-    "peft": "peft",
     "psutil": "psutil",
     "pydantic": "pydantic",
     "pytest": "pytest",
     "rich": "rich",
     "torch": "torch",
-    "transformers": "transformers",
     "yaml": "PyYAML",
     "zmq": "pyzmq",
 }
-"""The distribution of each module."""
+"""The distribution of each module that the suite itself needs. Some scenarios add frameworks."""
 NAMED_VERSIONS = ("torch", "transformers", "lightning", "peft")
 # The suite's own process stays free of PyTorch and of a CUDA context.
 QUERY = """
@@ -49,8 +45,8 @@ class Gpus:
         return f"{len(self.names)} x {names}, CUDA {self.cuda}, NCCL {self.nccl}"
 
 
-def missing_packages():
-    return [distribution for module, distribution in PACKAGES.items() if find_spec(module) is None]
+def missing_packages(modules):
+    return [PACKAGES.get(module, module) for module in sorted(modules) if find_spec(module) is None]
 
 
 def find_gpus():
@@ -59,5 +55,5 @@ def find_gpus():
 
 
 def describe_versions():
-    packages = (f"{name} {version(name)}" for name in NAMED_VERSIONS)
+    packages = (f"{name} {version(name)}" for name in NAMED_VERSIONS if find_spec(name))
     return ", ".join([f"Python {platform.python_version()}", *packages])

@@ -58,16 +58,22 @@ class Outcome:
 
     @cached_property
     def events(self):
-        return sorted([*timeline.read(self.directory), *watch.detections(self.directory / "logs")])
+        return timeline.read(self.directory)
 
     @cached_property
     def recoveries(self):
-        return timeline.recoveries(self.events)
+        if any(fault.detail == "preempt" for fault in self.events_of(timeline.FAULT)):
+            return timeline.recoveries(self.events)  # there is no failure to detect
+        return timeline.recoveries([*self.events, *watch.detections(self.directory / "logs")])
 
     def events_of(self, kind):
         return [event for event in self.events if event.kind == kind]
 
     def launcher_events(self, name):
-        """Return the fields of each event with this name in the launchers' ``events.jsonl``."""
-        entries = watch.launcher_log(self.directory / "logs")
-        return [entry["metadata"] for entry in entries if entry["name"] == name]
+        """Return the fields of each event with this name that the launchers have logged since the fault.
+
+        An earlier diagnosis is about something else, such as slow imports.
+        """
+        since_ms = min((int(fault.at * 1000) for fault in self.events_of(timeline.FAULT)), default=0)
+        entries = [entry for entry in watch.launcher_log(self.directory / "logs") if entry["name"] == name]
+        return [entry["metadata"] for entry in entries if entry["timestamp"] >= since_ms]

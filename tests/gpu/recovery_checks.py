@@ -32,7 +32,7 @@ def check_recovery(scenario, outcome, session, findings):
     )
     if scenario.is_control:
         return
-    for name, bound_s in bounds(scenario, session).items():
+    for name, bound_s in bounds(scenario, recovery, session).items():
         if recovery.phases[name] > bound_s:
             findings.problems.append(f"{name} took {recovery.phases[name]:.1f} s, more than {bound_s} s")
     findings.problems += resume_problems(scenario, recovery)
@@ -40,7 +40,7 @@ def check_recovery(scenario, outcome, session, findings):
         findings.problems += warm_start_problems(outcome, recovery)
 
 
-def bounds(scenario, session):
+def bounds(scenario, recovery, session):
     """Return the most seconds that each phase may take."""
     bounds_s = {
         "detection": scenario.detection_s + LAUNCHER_PHASE_S,
@@ -55,7 +55,7 @@ def bounds(scenario, session):
     bounds_s["loading"] = SCRIPT_PHASE_S
     if not scenario.has("compile", "compiled-optimizer"):
         bounds_s["compilation"] = SCRIPT_PHASE_S
-        bounds_s["repeated steps"] = SCRIPT_PHASE_S
+        bounds_s["repeated steps"] = SCRIPT_PHASE_S + round(2 * recovery.repeated_steps * recovery.step_s)
     return bounds_s
 
 

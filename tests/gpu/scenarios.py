@@ -116,7 +116,11 @@ FAULTS = {
     ),
     # flash-linear-attention #947: the host spins in loss.item(), which must not count as busy.
     "spin": Training(
-        features="short-timeout", fault="spin-and-read", is_warm=False, detection_s=SHORT_TIMEOUT_S
+        features="short-timeout",
+        fault="spin-and-read",
+        is_warm=False,
+        detection_s=2
+        * SHORT_TIMEOUT_S,  # after its warning, the launcher watches the stacks for as long again
     ),
     "replicas-freeze": Training(
         script=REPLICA, features="fused", replicas=2, fault="freeze", fault_step=REPLICA_FAULT_STEP

@@ -32,6 +32,7 @@ class Standalone:
 
     fault: str
     is_proactive: bool
+    packages = ()
 
     @property
     def timeout_s(self):

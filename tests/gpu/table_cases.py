@@ -38,6 +38,7 @@ class TableCases:
     selection: str
     tiny_selection: str = ""
     limit_s: int = 200
+    packages = ()
 
     def arguments(self, is_tiny):
         selection = (self.tiny_selection if is_tiny else "") or self.selection

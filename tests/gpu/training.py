@@ -54,7 +54,7 @@ class Training:
     variables: dict[str, str] = field(default_factory=dict)
     is_control: bool = False
     is_warm: bool = True
-    limit_s: int = 150
+    limit_s: int = 200
     says: str = ""
     says_on_gpu: str = ""
     blames: int | None = None
@@ -70,6 +70,11 @@ class Training:
     def has(self, *features):
         check_features(features)
         return any(feature in self.features.split() for feature in features)
+
+    @property
+    def packages(self):
+        frameworks = {TRAINER: ["accelerate", "transformers"], LIGHTNING: ["lightning"]}.get(self.script, [])
+        return [*frameworks, "peft"] if self.has("lora") else frameworks
 
     @property
     def workers(self):

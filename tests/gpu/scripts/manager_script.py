@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import time
 
-from tests.gpu.scripts.this_worker import PLAN, REPLICA, WORKER, record, record_start
+from tests.gpu.scripts.this_worker import DIRECTORY, PLAN, REPLICA, WORKER, record, record_start
 
 record_start()
 
@@ -21,6 +21,7 @@ from procguard.adapters.torch import Manager, ProcessGroupGloo, ProcessGroupNCCL
 from tests.gpu.plan import DISCARDED
 from tests.gpu.scripts import injection, instruments
 from tests.harness.devices import DEVICE, ON_GPU
+from tests.harness.waiting import until
 
 REPLICAS = int(os.environ["NUM_REPLICA_GROUPS"])
 COLUMNS = 16 if PLAN.is_tiny else 1 << 20
@@ -75,4 +76,6 @@ while progress["full steps"] < FULL_STEPS:
     else:
         time.sleep(PARTIAL_STEP_S)
 instruments.finish([weights])
+# A departure would abort the last all-reduce of a replica that is slightly behind.
+until(lambda: len(list(DIRECTORY.glob("result-*"))) == REPLICAS, "all replicas have finished", pause_s=0.1)
 manager.shutdown()
