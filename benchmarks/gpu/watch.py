@@ -75,6 +75,7 @@ def detections(log_directory: Path) -> list[Event]:
         at = entry["timestamp"] / 1000
         if entry["name"] == _STATUS + "FAILED":
             events.append(Event(at, timeline.DETECTED))
-        elif entry["name"] == _STATUS + "STOPPED":
+        # Without a duration, this is the launcher's own final state.
+        elif entry["name"] == _STATUS + "STOPPED" and "duration_ms" in entry["metadata"]:
             events.append(Event(at - entry["metadata"]["duration_ms"] / 1000, timeline.DETECTED))
     return events

@@ -75,5 +75,6 @@ def test_a_stop_in_the_launchers_log_is_detected_when_it_began(tmp_path) -> None
         "timestamp": 9000,
         "metadata": {"duration_ms": 2000},
     }
-    (tmp_path / "events.jsonl").write_text(json.dumps(entry) + "\n")
+    final_state = entry | {"metadata": {}}
+    (tmp_path / "events.jsonl").write_text(f"{json.dumps(entry)}\n{json.dumps(final_state)}\n")
     assert watch.detections(tmp_path) == [Event(7, DETECTED)]
