@@ -20,11 +20,14 @@ SCRIPTS = Path(__file__).with_name("scripts")
 LOG_DIRECTORY = "logs"
 DLROVER_PACKAGES = Path(sys.prefix, jobs.TOOLS[jobs.DLROVER].packages)
 """Where ``make bench`` installs DLRover."""
+_PEER_OPTIONS = (
+    "--max-restarts=1",  # a broken script must not restart until its time is up
+    "--local-addr=127.0.0.1",  # the host's name may not resolve on a machine without a network
+)
 _LAUNCHERS = {
     PROCGUARD: ("procguard.agent", "--checkpoint-dir=run", f"--log-dir={LOG_DIRECTORY}"),
-    # The host's name need not resolve on a machine without a network.
-    TORCHRUN: (*jobs.TOOLS[trainer_job.TORCHRUN].launcher, "--local-addr=127.0.0.1"),
-    DLROVER: (*jobs.TOOLS[jobs.DLROVER].launcher, "--local-addr=127.0.0.1"),
+    TORCHRUN: (*jobs.TOOLS[trainer_job.TORCHRUN].launcher, *_PEER_OPTIONS),
+    DLROVER: (*jobs.TOOLS[jobs.DLROVER].launcher, *_PEER_OPTIONS),
 }
 
 
@@ -63,6 +66,7 @@ def _environment(plan: Plan, cache: Path) -> dict[str, str]:
         "PYTHONPATH": os.pathsep.join([environment["PYTHONPATH"], *map(os.path.abspath, inherited_path)]),
         "TORCHINDUCTOR_CACHE_DIR": str(cache),
         "HF_HUB_OFFLINE": "1",
+        "USE_HUB_KERNELS": "NO",
         "HF_HUB_DISABLE_PROGRESS_BARS": "1",
         "NCCL_SOCKET_IFNAME": "lo",
         "GLOO_SOCKET_IFNAME": "lo",
