@@ -62,8 +62,6 @@ class Outcome:
 
     @cached_property
     def recoveries(self):
-        if any(fault.detail == "preempt" for fault in self.events_of(timeline.FAULT)):
-            return timeline.recoveries(self.events)  # there is no failure to detect
         return timeline.recoveries([*self.events, *watch.detections(self.directory / "logs")])
 
     def events_of(self, kind):

@@ -10,8 +10,9 @@ from tests.gpu.plan import IMPORTED
 
 LAUNCHER_PHASE_S = 20
 SCRIPT_PHASE_S = 25
-WARM_IMPORTS_S = 2
-WARM_IMPORTS_SHARE = 0.5
+WARM_IMPORTS_S = 3
+WARM_IMPORTS_SHARE = 1 / 3
+"""A warm restart's imports may take that long, or this share of the first start's."""
 REPEATED_STEPS_MAX = 5
 """With a snapshot after every step. The newest may be in flight, and a first restart goes back further."""
 SURVIVOR_PAUSE_S = 20

@@ -119,8 +119,8 @@ FAULTS = {
         features="short-timeout",
         fault="spin-and-read",
         is_warm=False,
-        detection_s=2
-        * SHORT_TIMEOUT_S,  # after its warning, the launcher watches the stacks for as long again
+        # After its warning, the launcher watches the stacks for as long again.
+        detection_s=2 * SHORT_TIMEOUT_S,
     ),
     "replicas-freeze": Training(
         script=REPLICA, features="fused", replicas=2, fault="freeze", fault_step=REPLICA_FAULT_STEP
@@ -193,8 +193,8 @@ CONTROLS = {
         features="fsdp",
         ranks=2,
         is_control=True,
-        options=("--max-restarts=1",),
-        # Otherwise, torchrun's new workers find the addresses of the old ones in the store.
+        # With another rendezvous or a shared store, new workers would find the addresses of the old ones.
+        options=("--max-restarts=1", "--standalone", "--local-addr=127.0.0.1"),
         variables={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"},
     ),
     "graph-healthy": Training(features="graph", fault=""),

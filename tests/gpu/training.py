@@ -105,6 +105,8 @@ class Training:
     def _reference(self, session):
         features = sorted(set(self.features.split()) - SNAPSHOT_FEATURES.keys())
         plain = replace(self, features=" ".join(features), fault="", spares=0, options=(), is_control=True)
+        if self.is_control:  # its environment variables only serve torchrun's restart
+            plain = replace(plain, variables={})
         if self.replicas > 1:
             plain = replace(plain, replicas=1, ranks=1, variables={})
         words = [plain.script, *features, f"{plain.nodes}x{plain.ranks}", *sorted(plain.variables)]
