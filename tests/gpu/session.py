@@ -61,7 +61,7 @@ class Session:
             "PYTHONPATH": os.pathsep.join([str(REPOSITORY), *map(os.path.abspath, inherited_path)]),
             "PYTHONUNBUFFERED": 1,
             "RES_OPTIONS": "timeout:1 attempts:1",  # PyTorch looks up the name of each peer
-            "TEST_QUICK_START": 1,
+            "TEST_QUICK_START": 1 if self.is_tiny else "",
             "TMPDIR": self.scratch,
             "TORCHINDUCTOR_CACHE_DIR": self.scratch / "inductor",
             "TORCHINDUCTOR_COMPILE_THREADS": 1 if self.is_tiny else 2,

@@ -98,7 +98,7 @@ class Training:
         outcome = self._launch(name, session)
         findings = Findings()
         checks.check_job(self, outcome, reference, session, findings)
-        if self.fault and not self.must_fail and set(outcome.codes) == {0}:
+        if outcome.events_of(timeline.FAULT) and not self.must_fail and set(outcome.codes) == {0}:
             recovery_checks.check_recovery(self, outcome, session, findings)
         return findings
 

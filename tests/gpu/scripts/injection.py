@@ -20,6 +20,8 @@ from tests.harness.waiting import until
 
 SPIN_S = 60
 STANDBY_WITHIN_S = 90
+STANDBY_SETTLES_S = 4 if PLAN.is_tiny else 0
+"""With ``--warm-restart``, a standby can be ready before the launcher has polled the last imports."""
 STEPS_AFTER_STANDBY = 3
 """The job trains again between the wait and the fault, so that the fault hits a busy device."""
 INJECTED = DIRECTORY / "injected"
@@ -136,9 +138,15 @@ def await_standbys():
 
 
 def ready_standbys():
+    return sum(is_ready(watch.launcher_log(directory)) for directory in DIRECTORY.glob("logs/*"))
+
+
+def is_ready(launcher_log):
     """A standby imports again when the workers have loaded further packages."""
-    logs = [path.read_text() for path in DIRECTORY.glob("logs/*/events.jsonl")]
-    return sum(log.rfind("standby ready") > log.rfind("standby importing") for log in logs)
+    entries = [entry for entry in launcher_log if entry["name"] in ("standby importing", "standby ready")]
+    if not entries or entries[-1]["name"] != "standby ready":
+        return False
+    return time.time() >= entries[-1]["timestamp"] / 1000 + STANDBY_SETTLES_S
 
 
 def check_that_stuck_workers_are_gone():

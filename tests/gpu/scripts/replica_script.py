@@ -7,7 +7,7 @@ from __future__ import annotations
 import os
 import time
 
-from tests.gpu.scripts.this_worker import DIRECTORY, PLAN, record_start
+from tests.gpu.scripts.this_worker import DIRECTORY, PLAN, REPLICA, record_start
 
 record_start()
 
@@ -19,7 +19,7 @@ from benchmarks.gpu import timeline
 from tests.gpu.plan import STEPS
 from tests.gpu.scripts import injection, instruments, networks
 from tests.gpu.scripts.networks import BATCH
-from tests.harness.devices import BACKEND, DEVICE
+from tests.harness.devices import BACKEND, DEVICE, IS_EMULATED
 from tests.harness.waiting import LONG_DEADLINE_S, until
 
 GLOBAL_BATCH = 4 * BATCH
@@ -53,6 +53,8 @@ def let_victim_return(manager):
 def train_as_replica(network, plain_optimizer, data):
     from procguard.adapters.torch import prepare
 
+    if IS_EMULATED:  # its NCCL tells hosts apart by this variable, which only C code sees after putenv
+        os.putenv("GROUP_RANK", str(REPLICA))
     if int(os.environ["WORLD_SIZE"]) > 1:
         dist.init_process_group(BACKEND)
     instruments.before_loading()
