@@ -15,6 +15,8 @@ TYPE_KEY = "__procguard_type__"
 """Names the type of a value that is stored as a dict."""
 SAME_KEY = "__procguard_same_as__"
 """In the record of Lightning's hooks, holds the path of a value that another part has saved."""
+REPLACED_TENSORS_KEY = "procguard_replaced"
+"""In the state dict of an object that began with tensors, names those that training has replaced."""
 
 
 def has_framework_loop(saved: Mapping[str, Any]) -> bool:

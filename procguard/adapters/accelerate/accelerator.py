@@ -35,6 +35,7 @@ from procguard.adapters.accelerate.seeding import last_seed, reseed_rank
 from procguard.adapters.accelerate.train_loader import Rates, TrainLoader
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch import ElasticSampler, PreparedModel, TrainingManager, prepare
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.model.whole_tensors import is_sharded, loading_whole, saving_whole
 from procguard.adapters.torch.replicas.data.generator_order import generator_seed
 from procguard.adapters.torch.replicas.gradients.kept_gradients import KeptGradients
@@ -434,7 +435,7 @@ class Accelerator(accelerate.Accelerator):
 
     def _healing_state(self) -> dict[str, Any]:
         state = {
-            name: [part.state_dict() for part in parts] for name, parts in self._stateful_objects().items()
+            name: list(map(held_tensors.state_of, parts)) for name, parts in self._stateful_objects().items()
         }
         return state | {"checkpoints": self.project_configuration.iteration}
 
@@ -452,7 +453,7 @@ class Accelerator(accelerate.Accelerator):
             for index, part in enumerate(self._stateful_objects()[name][: len(states)]):
                 # None marks a state that is already loaded.
                 if states[index] is not None:
-                    part.load_state_dict(states[index])
+                    held_tensors.load_state(part, states[index])
                     states[index] = None
 
     def _end_resume(self) -> None:
@@ -471,7 +472,7 @@ class Accelerator(accelerate.Accelerator):
                     "register the same objects on all replicas before the first batch"
                 )
             for part, theirs in zip(parts, state[name], strict=True):
-                part.load_state_dict(theirs)
+                held_tensors.load_state(part, theirs)
         self.project_configuration.iteration = state["checkpoints"]
         self._writer.on_healed()
 

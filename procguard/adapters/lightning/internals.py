@@ -14,7 +14,7 @@ from __future__ import annotations
 import csv
 import math
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 
@@ -34,7 +34,9 @@ from torch import Tensor
 from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, AtomicCheckpointIO
 from procguard.adapters.lightning.module_modes import load_modes, read_modes
 from procguard.adapters.lightning.shared_timers import Interval
+from procguard.adapters.torch.model import held_tensors
 from procguard.arrays.dtensors import local
+from procguard.snapshots.state_keys import REPLACED_TENSORS_KEY
 
 LOOP_COUNTERS_KEY = MANAGER_KEY
 LOGGER_STEP_KEY = "batches_that_stepped"
@@ -270,7 +272,12 @@ class TrainingLoops:
             METRICS_KEY: dict(self._trainer._logger_connector._callback_metrics),
             VALIDATION_METRIC_NAMES_KEY: sorted(self.validation_metrics()),
             MODES_KEY: read_modes(self._trainer.lightning_module),
+            REPLACED_TENSORS_KEY: list(map(held_tensors.replaced_in, self._optimizers_and_schedulers())),
         }
+
+    def _optimizers_and_schedulers(self) -> list[Any]:
+        schedulers = [config.scheduler for config in self._trainer.lr_scheduler_configs]
+        return [*self._trainer.optimizers, *schedulers]
 
     def checkpoint_state(self) -> dict[str, Any]:
         """Return the ``Trainer`` state for ProcGuard's own checkpoints, excluding the model and optimizer."""
@@ -364,10 +371,14 @@ class TrainingLoops:
                 callback.on_fit_start(trainer, trainer.lightning_module)
         load_modes(trainer.lightning_module, state.get(MODES_KEY, {}))
         connector.restore_precision_plugin_state()
-        if "optimizer_states" in state:
-            connector.restore_optimizers_and_schedulers()
-        else:
-            connector.restore_lr_schedulers()
+        replaced = dict(enumerate(state.get(REPLACED_TENSORS_KEY, ())))
+        with ExitStack() as stack:
+            for index, owner in enumerate(self._optimizers_and_schedulers()):
+                stack.enter_context(held_tensors.loading_into_tensors(owner, replaced.get(index)))
+            if "optimizer_states" in state:
+                connector.restore_optimizers_and_schedulers()
+            else:
+                connector.restore_lr_schedulers()
         connector._loaded_checkpoint = {}
         trainer._logger_connector._callback_metrics.update(state[METRICS_KEY])
         self._validation_metrics = set(state.get(VALIDATION_METRIC_NAMES_KEY, ()))

@@ -36,6 +36,7 @@ import torch
 
 from procguard.adapters.patching import replaced
 from procguard.adapters.torch import MicroBatches, TrainingManager
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.replicas.loop.state import loop_of
 from procguard.adapters.torch.replicas.manager.manager_state import ManagerState
 from procguard.adapters.torch.replicas.setup.builder import ReplicaBuilder, buffer_keys
@@ -543,7 +544,9 @@ class ProcGuardTrainer(BaseTrainer):
 
     def _healing_state(self, exclude: Collection[str] = ()) -> dict[str, Any]:
         parts = {
-            name: part.state_dict() for name, part in self._stateful_objects().items() if name not in exclude
+            name: held_tensors.state_of(part)
+            for name, part in self._stateful_objects().items()
+            if name not in exclude
         }
         if self._generations is not None and GENERATIONS not in exclude:
             parts[GENERATIONS] = self._generations.serialized()
@@ -558,7 +561,7 @@ class ProcGuardTrainer(BaseTrainer):
         """Load a ProcGuard checkpoint, but keep the current values of ``FIELDS_FROM_TRAINING_ARGS``."""
         for name, part in self._stateful_objects().items():
             if name in state:
-                part.load_state_dict(state[name])
+                held_tensors.load_state(part, state[name])
         self._held.load_state_dict(state.get(MODULES, {}))
         own = {name: getattr(self.state, name) for name in FIELDS_FROM_TRAINING_ARGS}
         load_progress(self, state[PROGRESS])
@@ -583,7 +586,7 @@ class ProcGuardTrainer(BaseTrainer):
 
     def _load(self, state: dict[str, Any]) -> None:
         for name, part in self._stateful_objects().items():
-            part.load_state_dict(state[name])
+            held_tensors.load_state(part, state[name])
         self._held.load_state_dict(state.get(MODULES, {}))
         load_progress(self, state[PROGRESS])
         self._totals.load_state_dict(state[TOTALS])

@@ -18,6 +18,7 @@ from typing import Any
 from procguard.client.console import recovery_level
 from procguard.client.healing.state_checksum import DeviceSums, state_sums
 from procguard.client.healing.state_tree import matches_any_key
+from procguard.snapshots.state_keys import REPLACED_TENSORS_KEY
 from procguard.wire.divergence import StateChecksum
 from procguard.wire.messages import Divergence
 
@@ -54,7 +55,7 @@ class StateCheck:
     ) -> None:
         self.every = every
         self._heal_on_divergence = heal_on_divergence
-        self._excluded_keys = (*BATCH_NORM_KEYS, *excluded_keys)
+        self._excluded_keys = (*BATCH_NORM_KEYS, REPLACED_TENSORS_KEY, *excluded_keys)
         self._device_sums = device_sums
         self._callbacks: list[Callable[[Divergence], None]] = []
         self._reported: deque[Divergence] = deque(maxlen=DIVERGENCE_HISTORY_MAX)

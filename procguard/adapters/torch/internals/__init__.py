@@ -1,7 +1,7 @@
 """All uses of PyTorch's private API, of garbage collector searches and of stack frames in this adapter.
 
-Each module covers one subject. The names below are used as ``internals.name``. Import ``ddp``, ``loaders``,
-``flat_parameters``, ``frames``, ``local_variables`` and ``references`` directly.
+Each module covers one subject. The names below are used as ``internals.name``. Import ``cudnn``, ``ddp``,
+``loaders``, ``flat_parameters``, ``frames``, ``local_variables`` and ``references`` directly.
 ``tests/adapters/torch/test_internals.py`` checks this package against each supported PyTorch version.
 """
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.model.optimizer_memory import AdoptedTensors, is_paged, move_to_paged_memory
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 
@@ -64,13 +65,21 @@ def load_optimizer_state(
 ) -> None:
     """Call ``load_state_dict``, without its conversion of all state to the dtype of the parameter.
 
-    That would round the float32 master weights of a bfloat16 model, for example. The optimizer may adopt
-    the tensors of ``state``.
+    That would round the float32 master weights of a bfloat16 model, for example. The optimizer keeps the
+    tensors that it has, and may adopt those of ``state`` for the rest.
 
     Args:
         converted: the indices of parameters whose own dtype has changed, and whose state must follow.
         is_placed: whether the tensors in host memory were also there when they were saved.
     """
+    state, replaced = held_tensors.split_state(state)
+    with held_tensors.loading_into_tensors(optimizer, replaced):
+        _load_with_saved_dtypes(optimizer, state, converted, is_placed=is_placed)
+
+
+def _load_with_saved_dtypes(
+    optimizer: Any, state: dict[str, Any], converted: Collection[int], *, is_placed: bool
+) -> None:
     owners = optimizers_in(optimizer)
     states = _states_by_owner(owners, state, converted)
     groups = [list(owner.param_groups) for owner in owners]

@@ -12,6 +12,7 @@ from typing import Any, TypedDict
 
 import torch
 
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.model.optimizer_state import load_optimizer_state
 from procguard.adapters.torch.state import optimizers
 from procguard.adapters.torch.state.engines import engine_state
@@ -32,12 +33,15 @@ def declared_by(value: Any) -> Declaration:
     # A DeepSpeed engine or an FSDP1 model is saved through an adapter that needs no collectives.
     value = engine_state(value, []) or value
     if optimizers.is_sharded(value):
+        optimizers.watch(value)
         return Declaration(partial(optimizers.record_of, value), partial(optimizers.load_record, value))
-    if isinstance(value, torch.optim.Optimizer):
-        return Declaration(value.state_dict, partial(load_optimizer_state, value))
     if isinstance(value, torch.nn.Module):
         return encoded(value.state_dict, partial(_load_module, value))
-    return encoded(value.state_dict, value.load_state_dict)
+    held_tensors.watch(value)
+    save = partial(held_tensors.state_of, value)
+    if isinstance(value, torch.optim.Optimizer):
+        return Declaration(save, partial(load_optimizer_state, value))
+    return encoded(save, partial(held_tensors.load_state, value))
 
 
 def overwritable_entries(objects: Mapping[str, Any]) -> set[KeyPath]:

@@ -20,6 +20,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.model.optimizer_state import load_optimizer_state, optimizers_in
 from procguard.errors import UsageError
 
@@ -118,12 +119,14 @@ class Fsdp1State:
     def __init__(self, model: nn.Module, optimizers: list[Any]) -> None:
         self._model = model
         self._optimizers = [inner for optimizer in optimizers for inner in optimizers_in(optimizer)]
+        for optimizer in self._optimizers:
+            held_tensors.watch(optimizer)
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "kind": "FSDP1",
             "module": local_tensors(self._model),
-            "optimizers": [optimizer.state_dict() for optimizer in self._optimizers],
+            "optimizers": [held_tensors.state_of(optimizer) for optimizer in self._optimizers],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

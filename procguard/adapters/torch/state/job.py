@@ -27,6 +27,7 @@ from torch.optim import Optimizer
 
 from procguard.adapters.torch.model.optimizer_state import OptimizerList
 from procguard.adapters.torch.model.parallelism import ddp_modules
+from procguard.adapters.torch.model.rnn_dropout import rnns_with_dropout
 from procguard.adapters.torch.state import migration, rng
 from procguard.adapters.torch.state.attribute_loading import move_submodules
 from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord
@@ -144,6 +145,8 @@ class JobState:
             *overwritable_entries(self.objects),
             *others.overwritable_entries(("parts", "optimizers")),
         }
+        models = [module, *(value for value in self.objects.values() if isinstance(value, nn.Module))]
+        self.model.rnns = rnns_with_dropout(inner for root in models for inner in root.modules())
         self._ddp = DdpState(module, self.model.parameters_in)
         self._attributes = self._discover(objects)
         self._trainable = Trainable(module)

@@ -28,6 +28,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.model import held_tensors, rnn_dropout
 from procguard.adapters.torch.model.dtypes import CONVERTED_KEY, DtypeChanges
 from procguard.adapters.torch.model.optimizer_memory import is_paged
 from procguard.adapters.torch.model.optimizer_state import is_stock, load_optimizer_state, optimizers_in
@@ -97,6 +98,7 @@ class ModelState:
         self._is_whole_state = is_whole_state
         self.model = model
         self.optimizer = optimizer
+        held_tensors.watch(optimizer)
         self.replicated_ranks = replicated_ranks
         self._weights = weights
         self.shares_optimizer_state = is_stock(optimizer)
@@ -116,6 +118,8 @@ class ModelState:
         self.rearrange: Callable[[dict[str, Any]], None] = lambda saved: None
         """Moves the submodules to where they are in a saved state. ``JobState`` sets it."""
         self._buffer_names: set[str] = set()
+        self.rnns = rnn_dropout.rnns_with_dropout(model.modules())
+        """The modules with an RNG state of their own in cuDNN. ``JobState`` adds those of other models."""
 
     # --- saving ---------------------------------------------------------------------------------------
 
@@ -132,7 +136,7 @@ class ModelState:
         weights = self._read_weights()
         if has_dtypes_of_training:
             self._dtypes.update(weights)
-        state = self.optimizer.state_dict()
+        state = held_tensors.state_of(self.optimizer)
         names = self._param_group_fqns()
         by_index = {
             index: name

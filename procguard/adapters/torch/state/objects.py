@@ -31,6 +31,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.model.optimizer_state import load_optimizer_state
 from procguard.adapters.torch.state import engines, pruning, rng
 from procguard.adapters.torch.state.values import FROZEN_DICT, SCALARS, WRITTEN_AS_TEXT
@@ -216,7 +217,7 @@ def declaration_of(value: Any) -> Declaration | None:
     if not has_state_dict(value) or isinstance(value, DataLoader):  # the data position saves a loader
         return None
     if isinstance(value, torch.optim.Optimizer):
-        return Declaration(value.state_dict, partial(_load_optimizer, value))
+        return Declaration(partial(held_tensors.state_of, value), partial(_load_optimizer, value))
     # A library's scheduler is saved by its attributes, so that an edit of the schedule takes effect. Its
     # streams and samplers are returned to their position by a replay.
     is_covered = "optimizer" in getattr(value, "__dict__", ()) or isinstance(
@@ -224,7 +225,13 @@ def declaration_of(value: Any) -> Declaration | None:
     )
     if is_covered and library_of_module(getattr(kind.state_dict, "__module__", "")) is not None:
         return None
-    return Declaration(value.state_dict, value.load_state_dict)
+    return Declaration(value.state_dict, partial(_load_object, value))
+
+
+def _load_object(owner: Any, state: Any) -> None:
+    """Keep the owner's tensors, which the load of its members has already overwritten or replaced."""
+    with held_tensors.keeping_tensors(owner):
+        owner.load_state_dict(state)
 
 
 def _load_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:

@@ -14,6 +14,7 @@ from typing import Any, TypedDict
 import torch
 from torch import nn
 
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.model.optimizer_state import load_optimizer_state
 from procguard.adapters.torch.model.parameter_groups import parameters_of
 from procguard.adapters.torch.state.signatures import is_dense
@@ -68,6 +69,8 @@ class OtherOptimizers:
         self._model = model
         self._optimizers = optimizers
         self._initial_groups = {index: len(optimizer.param_groups) for index, optimizer in optimizers.items()}
+        for optimizer in optimizers.values():
+            watch(optimizer)
 
     @property
     def has_shards(self) -> bool:
@@ -142,13 +145,19 @@ class LooseParameters:
         return lost
 
 
+def watch(optimizer: Any) -> None:
+    held_tensors.watch(optimizer)
+    if is_sharded(optimizer):
+        held_tensors.watch(optimizer.optim)
+
+
 def record_of(optimizer: Any) -> OptimizerRecord:
     if not is_sharded(optimizer):
-        return OptimizerRecord(state=to_plain(optimizer.state_dict()), groups=[])
+        return OptimizerRecord(state=to_plain(held_tensors.state_of(optimizer)), groups=[])
     groups = [
         {key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups
     ]
-    return OptimizerRecord(state=to_plain(optimizer.optim.state_dict()), groups=groups)
+    return OptimizerRecord(state=to_plain(held_tensors.state_of(optimizer.optim)), groups=groups)
 
 
 def load_record(optimizer: Any, record: OptimizerRecord) -> None:
@@ -157,6 +166,8 @@ def load_record(optimizer: Any, record: OptimizerRecord) -> None:
     if isinstance(local, torch.optim.Optimizer):
         load_optimizer_state(local, state)
     else:
-        local.load_state_dict(state)
-    for group, saved in zip(optimizer.param_groups, record["groups"], strict=False):
-        group.update(saved)
+        held_tensors.load_state(local, state)
+    # A shard shares its hyperparameters' tensors with the whole optimizer, so the same ones were replaced.
+    with held_tensors.loading_into_tensors(optimizer, held_tensors.split_state(state)[1]):
+        for group, saved in zip(optimizer.param_groups, record["groups"], strict=False):
+            group.update(saved)

@@ -13,16 +13,22 @@ import numpy as np
 import torch
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.internals import cudnn
+from procguard.adapters.torch.model import rnn_dropout
 from procguard.adapters.torch.model.seeding import derived_seed, seed_all
 
 DEVICE_KEYS = ("cuda", "devices")
 """The entries for the current CUDA device, and for all devices of the accelerator by their index."""
+RNN_DROPOUT_KEY = "rnn_dropout"
 GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 
 
-def generator_state() -> dict[str, Any]:
-    """Return the global RNG state of Python, NumPy, PyTorch and the initialized devices."""
-    return compact(_state_with(np.random.get_state(legacy=False)))
+def generator_state(rnns: Sequence[torch.nn.Module] = ()) -> dict[str, Any]:
+    """Return the global RNG state of Python, NumPy, PyTorch, the initialized devices and ``rnns``."""
+    state = compact(_state_with(np.random.get_state(legacy=False)))
+    if rnns and (dropout := rnn_dropout.save(rnns)):
+        state[RNN_DROPOUT_KEY] = dropout
+    return state
 
 
 def compact(state: dict[str, Any]) -> dict[str, Any]:
@@ -98,12 +104,14 @@ def restore_generators(state: dict[str, Any] | None, step: int) -> None:
     random.setstate((python["version"], tuple(map(int, python["words"])), python["gauss"]))
     np.random.set_state(state["numpy"])
     torch.set_rng_state(state["torch"])
+    rnn_dropout.load(state.get(RNN_DROPOUT_KEY, ()))
     for module in (module for module in _device_modules() if module.is_initialized()):
+        set_state = cudnn.set_rng_state_only if module is torch.cuda else module.set_rng_state
         for index, device_state in enumerate(state.get("devices", ())[: module.device_count()]):
-            module.set_rng_state(device_state, index)
+            set_state(device_state, index)
     # The rank may now use a device with another index.
     if "cuda" in state and torch.cuda.is_initialized():
-        torch.cuda.set_rng_state(state["cuda"])
+        cudnn.set_rng_state_only(state["cuda"], torch.cuda.current_device())
 
 
 class Sources(TypedDict):

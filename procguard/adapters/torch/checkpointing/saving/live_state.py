@@ -239,7 +239,7 @@ class LiveState:
         cost_s = self._side_streams.wait(parameters)
         began = time.perf_counter()
         try:
-            state = self._model.read() | self._read_extra() | {"rng": generator_state()}
+            state = self._model.read() | self._read_extra() | {"rng": generator_state(self._model.rnns)}
             state[SETTINGS_KEY] = self._settings.encode()
             capture = self._capturer.capture(state)
         except Exception as error:  # the script's ``state_dict`` methods can raise anything

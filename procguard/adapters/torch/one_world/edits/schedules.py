@@ -25,6 +25,7 @@ from torch.optim.lr_scheduler import OneCycleLR
 
 from procguard.adapters.torch import internals
 from procguard.adapters.torch.checkpointing.settings import is_plain, scheduler_arguments
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.state.object_values import decoded, encoded
 
 STOCK_MODULE = "transformers.optimization"
@@ -112,9 +113,10 @@ class _Schedule:
     def load(self, record: ScheduleRecord, *, has_same_length: bool) -> list[str]:
         values = vars(self.scheduler)
         functions = record["functions"]
-        for name, saved in record["arguments"].items():
-            if name in values and is_plain(values[name]) and (has_same_length or name == "base_lrs"):
-                values[name] = decoded(saved, values[name])
+        with held_tensors.keeping_tensors(self.scheduler):
+            for name, saved in record["arguments"].items():
+                if name in values and is_plain(values[name]) and (has_same_length or name == "base_lrs"):
+                    values[name] = decoded(saved, values[name])
         if not has_same_length:
             self._is_stretched = record != self.save()
         elif self.is_stock and functions != stock_functions(self.scheduler):

@@ -17,8 +17,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.replicas.loop.guesses import Guesses
 from procguard.adapters.torch.replicas.loop.models import Models
 from procguard.adapters.torch.replicas.loop.position import Position
@@ -92,7 +94,9 @@ class Loop:
         """Add ``part`` to the training state, under a key such as "stream 1"."""
         self._registered[kind] += 1
         key = f"{kind} {self._registered[kind]}"
-        manager.register_state_dict_fn(key, part.load_state_dict, part.state_dict)
+        held_tensors.watch(part)
+        load = partial(held_tensors.load_state, part)
+        manager.register_state_dict_fn(key, load, partial(held_tensors.state_of, part))
 
 
 def loop_of(manager: Any) -> Loop:

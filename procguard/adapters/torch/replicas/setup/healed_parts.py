@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.model.optimizer_state import OptimizerList, load_optimizer_state
 from procguard.adapters.torch.model.parameter_groups import restore_groups
 from procguard.adapters.torch.replicas.manager.training_manager import TrainingManager
@@ -44,6 +45,7 @@ def register_parts(
     seen = set[int]()
     for number, optimizer in enumerate(optimizers, 1):
         key = "optimizer" if number == 1 else f"optimizer {number}"
+        held_tensors.watch(optimizer)
         save = partial(_optimizer_state, optimizer, parameters, len(optimizer.param_groups))
         manager.register_plain_part(key, partial(_load_optimizer, optimizer, parameters), save)
         own = {id(parameter): parameter for group in optimizer.param_groups for parameter in group["params"]}
@@ -88,7 +90,7 @@ def _optimizer_state(
     optimizer: Any, parameters: Sequence[torch.Tensor], num_initial_groups: int
 ) -> dict[str, Any]:
     """Return the optimizer's state dict, plus the groups added after ``prepare()``, as parameter indices."""
-    state: dict[str, Any] = optimizer.state_dict()
+    state: dict[str, Any] = held_tensors.state_of(optimizer)
     if added := optimizer.param_groups[num_initial_groups:]:
         indices = {id(parameter): index for index, parameter in enumerate(parameters)}
         state[ADDED_GROUPS_KEY] = [

@@ -27,6 +27,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.replicas.loop.state import loop_of
 from procguard.adapters.torch.replicas.manager.resumed_state import (
     clone_state,
@@ -158,7 +159,7 @@ class DiscoveredState:
         for name, state in self._snapshot.schedulers.items():
             scheduler = self._schedulers.get(name)
             if scheduler is not None and _last_epoch(scheduler) != state.get("last_epoch"):
-                scheduler.load_state_dict(clone_state(state))
+                held_tensors.load_state(scheduler, clone_state(state))
                 self._restore_groups(self._snapshot)
 
     def use_scaler(self, scaler: Any) -> None:
@@ -201,7 +202,7 @@ class DiscoveredState:
 
     def _state(self) -> dict[str, Any]:
         return self._pending_states | {
-            name: stateful.state_dict() for name, stateful in self._objects().items()
+            name: held_tensors.state_of(stateful) for name, stateful in self._objects().items()
         }
 
     def _load(self, state: dict[str, Any]) -> None:
@@ -215,7 +216,7 @@ class DiscoveredState:
     def _load_pending(self, name: str, target: Any) -> bool:
         if name not in self._pending_states:
             return False
-        target.load_state_dict(self._pending_states.pop(name))
+        held_tensors.load_state(target, self._pending_states.pop(name))
         self._synced_last_epochs[name] = _last_epoch(target)
         return True
 
@@ -234,7 +235,10 @@ class DiscoveredState:
             copy_hyperparameters(group) if keeps_all else {"lr": clone_state(group.get("lr"))}
             for group in self._groups()
         ]
-        states = {name: clone_values(scheduler.state_dict()) for name, scheduler in self._live_schedulers()}
+        states = {
+            name: clone_values(held_tensors.state_of(scheduler))
+            for name, scheduler in self._live_schedulers()
+        }
         return _Snapshot(states, groups, [_last_epoch(scheduler) for scheduler in self._managed])
 
     def _restore_groups(self, snapshot: _Snapshot) -> None:
@@ -282,7 +286,7 @@ class DiscoveredState:
                 self._unexplained_lr_changes = 0
                 self._search_threshold = 1
                 if self._load_pending(name, scheduler) and self._snapshot is not None:
-                    self._snapshot.schedulers[name] = clone_state(scheduler.state_dict())
+                    self._snapshot.schedulers[name] = clone_state(held_tensors.state_of(scheduler))
                     # The new scheduler's constructor reset the learning rates, so restore them.
                     self._restore_groups(self._snapshot)
         awaits_scaler = not self._scalers and "scaler 1" in self._pending_states
