@@ -10,6 +10,7 @@ import torch
 
 from procguard.adapters.torch.state import digests as module
 from procguard.adapters.torch.state.digests import digests
+from procguard.arrays import device_sums, sums
 
 
 def test_each_element_the_shape_and_the_dtype_change_the_digest():
@@ -26,6 +27,18 @@ def test_a_view_has_the_digest_of_its_copy_also_with_the_sums_for_devices(dtype)
     copies = [torch.empty(each.shape, dtype=dtype).copy_(each) for each in views]
     sums = module._device_sums(views)
     assert digests(views) == digests(copies) == list(map(module._hash, views, sums))
+
+
+@pytest.mark.parametrize("weights", [b"", sums.WEIGHTS], ids=["plain", "weighted"])
+def test_the_sums_for_devices_do_not_depend_on_where_a_tensor_is_cut(monkeypatch, weights):
+    monkeypatch.setattr(device_sums, "WEIGHTED_BYTES_MAX", 2 * sums.ROW_BYTES)
+    monkeypatch.setattr(device_sums, "PIECE_BYTES_MAX", 5 * sums.ROW_BYTES)
+    monkeypatch.setattr(device_sums, "COPIED_BYTES_MAX", 3000)
+    monkeypatch.setattr(device_sums, "PENDING_BYTES_MAX", 100)
+    images = torch.randn(3, 7, 31, 33, generator=torch.Generator().manual_seed(0))
+    tensors = [images, images.to(memory_format=torch.channels_last), images.flatten()[1:], images[:0]]
+    expected = [sums.row_and_column_sums(memoryview(each.numpy().tobytes()), weights) for each in tensors]
+    assert device_sums.device_sums(tensors, sums.ROW_BYTES, weights) == expected
 
 
 @pytest.mark.parametrize("has_xxhash", [True, False])
