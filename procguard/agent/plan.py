@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import FrozenInstanceError, dataclass, field
 from hashlib import sha256
+from itertools import cycle, islice
 from math import inf
 from typing import Any, Literal, NamedTuple
 
@@ -138,7 +139,14 @@ class JobPlan(LaunchConfig):
     @property
     def placements(self) -> list[GroupPlacement]:
         """This node's replica groups. They are provisional while ``node_rank`` is None."""
-        return place_groups(self.replicas, self.max_nodes, self.node_rank or 0, self.gpus, None)
+        return place_groups(
+            self.replicas, self.max_nodes, self.node_rank or 0, self.gpus, self.nproc_per_node
+        )
+
+    @property
+    def shares_gpus(self) -> bool:
+        """Whether several of this node's replica groups use the same GPU."""
+        return sum(len(placement.gpus) for placement in self.placements) > len(self.gpus)
 
     @property
     def meets_in_directory(self) -> bool:
@@ -173,7 +181,8 @@ def place_groups(
 ) -> list[GroupPlacement]:
     """Return the placement of each replica group that runs on this node.
 
-    ``workers`` is the number of workers per group on each node. None means one worker per GPU.
+    ``workers`` is the number of workers per group on each node. None means one worker per GPU. If the
+    GPUs are too few for each group to have its own, the groups share them.
     """
     if node_rank >= nodes:
         raise UsageError(f"--node-rank {node_rank} must be less than --nnodes {nodes}")
@@ -184,18 +193,14 @@ def place_groups(
         )
     count = max(1, replicas // nodes)
     nodes_per_group = max(1, nodes // replicas)
-    gpus_per_group = len(gpus) // count
-    if gpus and count > 1 and gpus_per_group < (workers or 1):
-        raise UsageError(
-            f"--replicas: {count} groups on this node need {count * (workers or 1)} GPUs, but {len(gpus)} "
-            "are visible. Reduce --replicas or --nproc-per-node, or set CUDA_VISIBLE_DEVICES='' for the CPU."
-        )
+    gpus_per_group = min(len(gpus), max(len(gpus) // count, workers or 1))
+    in_turn = cycle(gpus)
     return [
         GroupPlacement(
             node_rank // nodes_per_group * count + index,
             nodes_per_group,
             node_rank % nodes_per_group,
-            tuple(gpus[index * gpus_per_group : (index + 1) * gpus_per_group]),
+            tuple(islice(in_turn, gpus_per_group)),
         )
         for index in range(count)
     ]

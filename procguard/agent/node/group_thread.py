@@ -7,6 +7,7 @@ the group's workers. The thread converts the agent's result or exception into an
 from __future__ import annotations
 
 import signal
+import socket
 import threading
 import traceback
 from collections.abc import Callable, Mapping
@@ -157,4 +158,8 @@ def group_variables(
         if placement.gpus:
             names = [VISIBLE_DEVICES, *inherited.keys() & {"HIP_VISIBLE_DEVICES"}]
             variables |= dict.fromkeys(names, ",".join(placement.gpus))
+        if plan.shares_gpus:
+            # NCCL rejects two ranks on one GPU, unless they seem to be on different hosts.
+            host = inherited.get("NCCL_HOSTID") or socket.gethostname()
+            variables["NCCL_HOSTID"] = f"{host}-replica-{placement.replica}"
     return variables

@@ -65,6 +65,13 @@ class _JoinAgain(Exception):
 
 def run_replicas(plan: JobPlan, console: LaunchConsole) -> int:
     """Run this node's replica groups until all have exited, and return the exit code."""
+    if plan.shares_gpus:
+        _log.warning(
+            "This node's replicas share GPUs, which is slow and divides their memory: %d ranks have %d. "
+            "--nproc-per-node counts the ranks of one replica, and --nproc-per-node gpu divides the GPUs",
+            len(plan.placements) * plan.nproc_per_node,
+            len(plan.gpus),
+        )
     with report_healthy(os.environ):
         if plan.external_lighthouse is not None:
             return _run_with_external_lighthouse(plan, console, plan.external_lighthouse)

@@ -42,7 +42,6 @@ def test_groups_can_share_a_node_and_one_group_can_span_several_nodes():
         "--replicas 2 --nnodes 2 --node-rank 0",
         "--replicas 2 --nnodes 2 --node-rank 0 --rdzv-endpoint a",
         "--replicas 2 --nnodes 1:2",
-        "--replicas 2 --nproc-per-node 3",
         "--replicas 2 --on-agent-death keep",
         "--replicas 0",
     ],
@@ -73,6 +72,27 @@ def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeyp
     assert group_variables(job, job.placements[1], LIGHTHOUSE, {})["CUDA_VISIBLE_DEVICES"] == "6,7"
     group = group_plan(job, job.placements[1], LIGHTHOUSE)
     assert (group.nproc_per_node, group.max_restarts, group.logs_specs.redirects) == (2, 3, 3)
+
+
+@pytest.mark.parametrize(
+    ("options", "gpus", "expected", "are_shared"),
+    [
+        ("--replicas=2", "0", ["0", "0"], True),
+        ("--replicas=2 --nproc-per-node=2", "0", ["0", "0"], True),
+        ("--replicas=3 --nproc-per-node=gpu", "01", ["0", "1", "0"], True),
+        ("--replicas=2 --nproc-per-node=3", "0123", ["0,1,2", "3,0,1"], True),
+        ("--replicas=2", "01234", ["0,1", "2,3"], False),
+    ],
+)
+def test_groups_share_gpus_only_if_those_are_too_few_and_nccl_then_sees_separate_hosts(
+    monkeypatch, options, gpus, expected, are_shared
+):
+    monkeypatch.setattr(devices, "visible_gpus", lambda _: list(gpus))
+    job = build_plan(parse([*options.split(), __file__], {}), {})
+    groups = [group_variables(job, placement, LIGHTHOUSE, {}) for placement in job.placements]
+    assert [group["CUDA_VISIBLE_DEVICES"] for group in groups] == expected
+    hosts = {group["NCCL_HOSTID"] for group in groups if "NCCL_HOSTID" in group}
+    assert len(hosts) == (len(groups) if are_shared else 0)
 
 
 @pytest.mark.parametrize(
