@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import shutil
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from procguard.containment.parts import NODE_CHECKS
 from procguard.process.command_runner import CommandRunner
@@ -17,11 +17,10 @@ from procguard.process.command_runner import CommandRunner
 _log = logging.getLogger(__name__)
 
 NVIDIA_SMI = "nvidia-smi"
-QUERY = ("--query-gpu=index,memory.used", "--format=csv,noheader,nounits")
+QUERY = ("--query-compute-apps=pid,used_memory", "--format=csv,noheader")
 QUERY_TIMEOUT_S = 10.0
 RELEASE_TIMEOUT_S = 30.0
 INTERVAL_S = 0.1
-TOLERANCE_MIB = 512
 
 
 class Readiness:
@@ -34,14 +33,14 @@ class Readiness:
         self._check = check
         self._check_timeout_s = check_timeout_s
         self.commands = CommandRunner(environment)
-        self._gpu_memory = GpuMemory(environment, self.commands)
+        self.gpu_memory = GpuMemory(environment, self.commands)
 
     def await_ready(self) -> str:
         """Run the checks, and return an error message if the node is unhealthy, or else an empty string.
 
         A health check that cannot start or times out is inconclusive, and only causes a warning.
         """
-        self._gpu_memory.await_free()
+        self.gpu_memory.await_free()
         if not self._check or self.commands.is_stopped:
             return ""
         name = self._check[0]
@@ -63,9 +62,11 @@ class Readiness:
 class GpuMemory:
     """Waits until the GPU memory of exited workers is released. Without ``nvidia-smi``, it never waits.
 
-    The driver can take seconds to free the memory of an exited process, and a new worker could run out of
-    memory in the meantime. Per-process usage is not visible inside a container, so each GPU's total usage is
-    compared with a baseline from before the first workers started.
+    A worker's memory can outlive it, and a new worker could run out of memory in the meantime. Only the
+    memory that the driver lists under a worker's PID counts, because other jobs may use the same GPUs.
+
+    Attributes:
+        pids: the processes of the last attempt.
     """
 
     def __init__(
@@ -74,46 +75,32 @@ class GpuMemory:
         commands: CommandRunner,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        visible = environment.get("CUDA_VISIBLE_DEVICES", "").replace(" ", "")
         program = shutil.which(NVIDIA_SMI, path=environment.get("PATH"))
-        selection = [f"--id={visible}"] if visible else []
-        self._command = [program, *QUERY, *selection] if program else []
+        has_gpus = environment.get("CUDA_VISIBLE_DEVICES") != ""
+        self._command = [program, *QUERY] if program and has_gpus else []
         self._commands = commands
         self._clock = clock
-        self._baseline_mib: dict[str, int] | None = None
+        self.pids: Collection[int] = ()
 
     @NODE_CHECKS.function(even_if_off=True)
     def await_free(self) -> None:
-        """Wait, with a timeout, for usage to return to the baseline. The first call records the baseline."""
-        if not self._command:
-            return
+        """Wait, with a timeout, until ``pids`` hold no memory. Then forget them."""
         began_at = self._clock()
-        used = self._used()
-        if self._baseline_mib is None:
-            self._baseline_mib = used
-            return
-        while late := {
-            gpu for gpu, mib in used.items() if mib > self._baseline_mib.get(gpu, mib) + TOLERANCE_MIB
-        }:
-            if self._commands.is_stopped:
-                return
+        while (held := self._held()) and not self._commands.is_stopped:
             if self._clock() - began_at >= RELEASE_TIMEOUT_S:
-                held = ", ".join(
-                    f"GPU {gpu} {used[gpu] - self._baseline_mib[gpu]} MiB" for gpu in sorted(late)
-                )
                 _log.warning(
                     "GPU memory from the previous attempt is still in use after %.0f s: %s",
                     RELEASE_TIMEOUT_S,
-                    held,
+                    ", ".join(held),
                 )
-                # Assume that an unrelated process holds the memory, and reset the baseline.
-                self._baseline_mib = used
-                return
+                break
             self._commands.sleep(INTERVAL_S)
-            used = self._used()
+        self.pids = ()
 
-    def _used(self) -> dict[str, int]:
-        """Return the memory usage in MiB by GPU index."""
+    def _held(self) -> list[str]:
+        """Describe the memory that ``pids`` hold on each GPU."""
+        if not (self._command and self.pids):
+            return []
         try:
             code, output = self._commands.run(self._command, QUERY_TIMEOUT_S)
         except OSError:  # includes TimeoutError
@@ -121,6 +108,7 @@ class GpuMemory:
             output = ""
         if code != 0:
             self._command = []
-            return {}
+            return []
+        own = set(map(str, self.pids))
         lines = (line.partition(", ") for line in output.splitlines())
-        return {gpu: int(mib) for gpu, _, mib in lines if mib.strip().isdecimal()}
+        return [f"{size} of PID {pid}" for pid, _, size in lines if pid in own]

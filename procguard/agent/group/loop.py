@@ -612,6 +612,7 @@ class GroupLoop:
                 parts.CONSOLE.call(self._wait_log.reset)
                 self._save_at = time.monotonic() + SAVE_DELAY_S
                 self._runner.snapshots.forget_stop()
+                self._user_checks.gpu_memory.pids = self._last_pids()
                 self._monitor.hook.end_round()
                 self._calls.join(self._recovery.final_report() if self._recovery else None)
             case messages.Pause():
@@ -635,6 +636,14 @@ class GroupLoop:
                 self._outcome = effect.outcome
             case _:
                 self._control_workers(effect)
+
+    def _last_pids(self) -> set[int]:
+        """Return the last round's workers, and the Python processes that a wrapper script has started."""
+        workers = [worker for worker in self._state.group.workers if worker.id]
+        hook = self._monitor.hook
+        return {
+            pid for worker in workers for pid in (worker.id, *hook.sockets_by_pid(worker.local_rank)) if pid
+        }
 
     def _coordinate_stop(self, effect: messages.Leave | messages.HandOver | messages.ResolveStop) -> None:
         if isinstance(effect, messages.Leave):

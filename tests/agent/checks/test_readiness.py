@@ -7,12 +7,13 @@ The node check is a health check command that the user passes with ``--node-chec
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from pathlib import Path
 
 import pytest
 
-from procguard.agent.checks.readiness import RELEASE_TIMEOUT_S, GpuMemory, Readiness
+from procguard.agent.checks.readiness import INTERVAL_S, RELEASE_TIMEOUT_S, GpuMemory, Readiness
 from procguard.process.command_runner import CommandRunner
 from tests.agent.conftest import Run
 
@@ -59,39 +60,59 @@ class FakeGpus(CommandRunner):
 def environment(tmp_path: Path) -> dict[str, str]:
     """Return an environment with a stub ``nvidia-smi`` on its ``PATH``."""
     program = tmp_path / "nvidia-smi"
-    program.write_text("#!/bin/sh\necho 0, 10\necho 1, [N/A]\n")
+    program.touch()
     program.chmod(0o755)
     return {"PATH": str(tmp_path), "CUDA_VISIBLE_DEVICES": "0, 1"}
 
 
-def test_a_restart_waits_until_gpu_memory_is_free(environment: dict[str, str]) -> None:
-    gpus = FakeGpus("0, 10\n1, 7", "0, 70000\n1, 7", "0, 30000\n1, 7", "0, 11\n1, 7")
+def await_free(environment, gpus, pids):
     memory = GpuMemory(environment, gpus, lambda: gpus.now)
+    memory.pids = pids
     memory.await_free()
-    assert gpus.now == 0.0
-    assert gpus.last_command[-1] == "--id=0,1"
-    memory.await_free()
-    assert gpus.outputs == ["0, 11\n1, 7"]
+    return memory
+
+
+def test_a_restart_waits_until_the_memory_of_its_own_workers_is_free(environment: dict[str, str]) -> None:
+    gpus = FakeGpus("41, 70000 MiB\n42, 9 MiB\n7, 5 MiB", "42, [N/A]\n7, 5 MiB", "7, 80000 MiB")
+    await_free(environment, gpus, pids={41, 42})
+    assert gpus.now == 2 * INTERVAL_S
 
 
 def test_waiting_for_gpu_memory_that_is_never_freed_times_out_once_and_is_not_repeated(
     environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    gpus = FakeGpus("0, 10", "0, 70010")
-    memory = GpuMemory(environment, gpus, lambda: gpus.now)
-    for _ in range(3):
-        memory.await_free()
+    gpus = FakeGpus("41, 70000 MiB")
+    await_free(environment, gpus, pids={41}).await_free()
     assert RELEASE_TIMEOUT_S <= gpus.now < RELEASE_TIMEOUT_S + 1
-    assert "GPU 0 70000 MiB" in caplog.text
+    assert "70000 MiB of PID 41" in caplog.text
 
 
-def test_nvidia_smi_is_run_only_if_it_is_on_the_path(environment: dict[str, str]) -> None:
-    memory = GpuMemory(environment, CommandRunner())
-    memory.await_free()
-    assert memory._baseline_mib == {"0": 10}
-    without = FakeGpus("0, 10")
-    GpuMemory({"PATH": ""}, without).await_free()
-    assert without.last_command == [""]
+@pytest.mark.parametrize(
+    ("variables", "pids"), [({"PATH": ""}, {41}), ({"CUDA_VISIBLE_DEVICES": ""}, {41}), ({}, set())]
+)
+def test_nvidia_smi_is_run_only_if_workers_may_have_used_a_gpu(environment, variables, pids) -> None:
+    gpus = FakeGpus("41, 70000 MiB")
+    await_free(environment | variables, gpus, pids)
+    assert gpus.last_command == [""]
+
+
+CRASHES_ONCE = """
+import os, sys
+if not os.path.exists("listed"):
+    with open("listed", "w") as file:
+        print(f"1, 20000 MiB\\n{os.getpid()}, 70000 MiB", file=file)
+    sys.exit(1)
+sys.exit(open("listed").read() != "1, 20000 MiB\\n")
+"""
+
+
+def test_the_launcher_waits_for_its_last_worker_and_not_for_a_neighbor(job) -> None:
+    # Each query frees the worker's memory for the next one.
+    stub = job.write("nvidia-smi", "#!/bin/sh\ncat listed\necho '1, 20000 MiB' >listed\n")
+    stub.chmod(0o755)
+    path = f"{job.directory}:{os.environ['PATH']}"
+    output = job.launch(CRASHES_ONCE, "--max-restarts=1", PATH=path, CUDA_VISIBLE_DEVICES="0").finish()
+    assert "still in use" not in output
 
 
 def test_a_node_that_fails_its_node_check_never_starts_a_worker(run: Run, tmp_path: Path) -> None:
