@@ -131,7 +131,8 @@ class ImportLog:
 
         ``own`` names the user's modules, and ``final`` is the environment's difference by now. ``patches``
         (code put into another package) and ``barriers`` (changes to the process) each have the position from
-        which imports may depend on them.
+        which imports may depend on them. ``installed`` names the patches' sources that are installed code,
+        including those that the hook has imported before this log began.
         """
         modules = []
         own = self._stubs()
@@ -143,6 +144,7 @@ class ImportLog:
             elif is_user_code(name):
                 own.add(name)
             positions[name] = len(modules)
+        patches = _patches(positions)
         barrier = positions.get(PROCESS_STATE_MARKER)
         command = getattr(sys, "orig_argv", [])
         return {
@@ -151,7 +153,10 @@ class ImportLog:
             "own": sorted(own),
             "command": command,
             "final": environment_diff(self._initial, _decoded(self._raw_environment().copy())),
-            "patches": _patches(positions),
+            "patches": patches,
+            "installed": sorted(
+                {source for _, _, source, file, _ in patches if is_installed_module(source, file)}
+            ),
             "barriers": [] if barrier is None else [[PROCESS_STATE_CHANGE, barrier]],
         }
 

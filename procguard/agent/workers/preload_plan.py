@@ -135,7 +135,7 @@ class Plan:
             if name in ORDER_SENSITIVE_PACKAGES:
                 yield Patch(f"{name} must be imported first"), position
         # The worker has recognized these by their metadata, wherever they are.
-        installed = {*self._modules, *(name for name, _, _ in report["modules"])}
+        installed = report.get("installed", ())
         for module, file, source, source_file, position in report.get("patches", ()):
             # ``module`` holds a function or class that ``source`` has defined.
             is_own = self.is_own(source) or not (source in installed or is_installed(source_file))

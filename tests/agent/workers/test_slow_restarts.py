@@ -41,6 +41,15 @@ def test_only_the_files_that_a_distribution_lists_are_installed(tmp_path):
     assert not is_installed_module("a.b.c", "c.py")
 
 
+def test_a_patch_by_an_installed_module_that_the_hook_has_imported_does_not_end_the_preloading(tmp_path):
+    """On Python 3.12, ``--auto-prepare`` imports ``typing_extensions``, which patches ``typing``."""
+    install(tmp_path, FILES | {"single.py": "import typing; typing.patched = lambda: 1"})
+    plan = Plan(["python", "train.py"], ["base", "single", "late"])
+    plan.add([python(tmp_path, "import single\n" + WORKER.format(""))], [{}])
+    assert not plan.patches
+    assert "late" in {name for name, *_ in plan.request()["modules"]}
+
+
 @pytest.mark.parametrize(
     ("line", "is_preloaded"),
     [
