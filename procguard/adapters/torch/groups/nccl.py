@@ -72,7 +72,12 @@ class NcclBackend:
         self._waiting = waiting
         with on_device(device):
             self._communicator = new_communicator(store, config, timeout_s, device)
-            self._completion_stream = torch.cuda.Stream(device)
+            try:
+                self._launcher = _idle_launchers.pop()
+            except IndexError:
+                self._launcher = JobThread("procguard-nccl-launch")
+            # Each live communicator has its own, so that a hung one blocks no other.
+            self._completion_stream = private_stream(device.index, f"completions {id(self._launcher)}")
             # Completion callbacks need their own stream, or they would queue behind collectives.
             self._result_stream = private_stream(device.index, "results")
         self._closed: Future[Any] = Future()
@@ -85,10 +90,6 @@ class NcclBackend:
         """
         self._seen_collective_kinds: set[Hashable] = set()
         self._inputs_ready_event = torch.cuda.Event()
-        try:
-            self._launcher = _idle_launchers.pop()
-        except IndexError:
-            self._launcher = JobThread("procguard-nccl-launch")
         self._watcher = CompletionWatcher("procguard-nccl", waiting=waiting, device=device)
 
     def connect(self) -> None:

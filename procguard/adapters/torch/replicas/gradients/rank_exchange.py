@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
-from functools import cache
 from typing import Any
 
 import torch
@@ -21,6 +20,7 @@ import torch.distributed as dist
 
 from procguard.adapters.torch.groups.completion import Waiting
 from procguard.arrays.complex_views import as_real
+from procguard.system.cuda.threads import private_stream
 
 BUCKETS_IN_FLIGHT = 3
 """The pipeline depth: bucket 0 is all-gathered when bucket 3 starts. This keeps the network busy."""
@@ -48,7 +48,7 @@ class RankExchange:
         self._waiting = waiting
         self._size = group.size()
         self._rank = group.rank()
-        self._stream = _side_stream(device) if device.type == "cuda" else None
+        self._stream = private_stream(device.index, "rank exchange") if device.type == "cuda" else None
         self._uses_nccl = device.type == "cuda" and "nccl" in dist.get_backend_config(group)
         self._scattering: deque[_BucketInFlight] = deque()
         self._averaging: deque[_BucketInFlight] = deque()
@@ -136,8 +136,3 @@ class RankExchange:
         self._stream.wait_stream(torch.cuda.current_stream(self._stream.device))
         with torch.cuda.stream(self._stream):
             yield
-
-
-@cache
-def _side_stream(device: torch.device) -> torch.cuda.Stream:
-    return torch.cuda.Stream(device)
