@@ -104,6 +104,19 @@ class StopSignals:
     def handles(self, number: int) -> bool:
         return number in self._numbers
 
+    def script_handler(self, number: int) -> Callable[..., object] | None:
+        """Return the script's own handler for a signal, whether it was set before or after ``install``."""
+        handler = signal.getsignal(number)
+        if handler is _handle_on_main_thread:
+            handler = self.script_handlers.get(number)
+        return handler if callable(handler) else None
+
+    def divert(self, number: int, handle: Callable[[FrameType | None], object]) -> None:
+        """Have the main thread call ``handle`` once, unless the script has taken the signal over."""
+        if signal.getsignal(number) is _handle_on_main_thread:
+            _diverted[number] = handle
+            signal.pthread_kill(threading.main_thread().ident or 0, number)
+
     def notify(self, number: int) -> None:
         # A script that has claimed a signal since ``install`` may still pass it on to the earlier handler.
         if number in self._named or signal.getsignal(number) is _handle_on_main_thread:
@@ -117,6 +130,7 @@ _relays: list[SignalRelay] = []
 """At most one relay, which receives signals on a background thread through ``signal.set_wakeup_fd``."""
 _handled: set[int] = set()
 """Signals that the main thread has already handled. The background thread skips them."""
+_diverted: dict[int, Callable[[FrameType | None], object]] = {}
 
 
 def _is_unclaimed(number: int) -> bool:
@@ -130,6 +144,8 @@ def _is_unclaimed(number: int) -> bool:
 
 
 def _handle_on_main_thread(number: int, frame: FrameType | None) -> None:
+    if handle := _diverted.pop(number, None):
+        handle(frame)
     _handled.add(number)
     _notify(number, tuple(_installed))
     # No Manager needs this signal any longer, so pass it to the handler that was there before.

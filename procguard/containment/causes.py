@@ -21,6 +21,11 @@ PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _COMMUNICATION_ERROR = re.compile("gloo|nccl|timed out|timeout|connection", re.IGNORECASE)
 """PyTorch raises many errors of its backends as a plain ``RuntimeError``."""
+_DEVICE_FAULT = re.compile(
+    r"\b(CUDA|HIP)\b.*(device-side assert|illegal (memory access|instruction)|misaligned address"
+    r"|unspecified launch failure|launch timed out|hardware stack error|uncorrectable)"
+)
+"""The errors after which every CUDA call of the process fails, in any thread, whichever kernel was wrong."""
 _REJECTIONS = (RuntimeError, TypeError, ValueError, BufferError, OverflowError, ReferenceError)
 
 
@@ -32,8 +37,13 @@ def must_propagate(error: BaseException) -> bool:
         or _is_a(error, "procguard.errors", "ReplicaGroupLost", "CollectiveError")
         or _is_a(error, "torch.distributed", "DistError")
         or is_from_signal_handler(error)
+        or (isinstance(error, RuntimeError) and is_device_fault(str(error)))
         or _is_device_broken()
     )
+
+
+def is_device_fault(message: str) -> bool:
+    return bool(_DEVICE_FAULT.search(message))
 
 
 def is_internal(error: BaseException) -> bool:
@@ -73,14 +83,19 @@ def is_from_signal_handler(error: BaseException) -> bool:
     interrupted = None
     for entry in entries_of(error):
         frame = entry.tb_frame
-        if interrupted is not None and not is_own(frame):
-            # A handler may have replaced itself. But only a handler is passed the frame below its own.
-            values = list(frame.f_locals.values())
-            values += [item for value in values if type(value) is tuple for item in value]
-            if frame.f_code in handlers or any(value is interrupted for value in values):
-                return True
+        may_be_handler = interrupted is not None and not is_own(frame)
+        # A handler may have replaced itself.
+        if may_be_handler and (frame.f_code in handlers or has_interrupted(frame, interrupted)):
+            return True
         interrupted = frame
     return False
+
+
+def has_interrupted(frame: FrameType, below: FrameType | None) -> bool:
+    """Return whether ``frame`` is that of a signal handler. Only a handler is passed the frame below it."""
+    values = list(frame.f_locals.values())
+    values += [item for value in values if type(value) is tuple for item in value]
+    return any(value is below for value in values)
 
 
 def entries_of(error: BaseException) -> Iterator[TracebackType]:

@@ -14,7 +14,7 @@ from contextlib import ExitStack, closing
 from math import inf
 from signal import SIGINT
 
-from procguard.agent.group import messages
+from procguard.agent.group import blocked_workers, messages
 from procguard.agent.plan import JobPlan
 from procguard.agent.workers.environment import SIGNALS_VARIABLE
 from procguard.agent.workers.event_lines import EventLines
@@ -202,6 +202,9 @@ class WorkerRunner:
         self._first_sigkill_at = min(self._first_sigkill_at, now + timeout_s)
         # Before a restart, this keeps the workers from taking the signal for a preemption and saving a
         # checkpoint. In a drain (``awaits_step``), they must finish and save their step.
+        if not (stop.awaits_step or stop.is_final):
+            pids = self._state.pids.values()
+            blocked_workers.kill_after_grace(pids, self.snapshots.disposable_pids, self._note_kill)
         if not stop.awaits_step:
             self.snapshots.before_workers_stop(is_final=stop.is_final)
         self.workers.begin_stop(Stop(reason, stop.reason), timeout_s, on_stopped, signal=stop.signal)
@@ -218,8 +221,11 @@ class WorkerRunner:
         return exit_
 
     def kill(self) -> None:
-        self._first_sigkill_at = time.monotonic()
+        self._note_kill()
         self.workers.kill(Stop(StopReason.SHUTDOWN, "the agent received a second stop signal"))
+
+    def _note_kill(self) -> None:
+        self._first_sigkill_at = time.monotonic()
 
     @property
     def has_killed(self) -> bool:

@@ -137,6 +137,9 @@ class SnapshotClient:
     def announce_partial_signal(self, *, was_signaled: bool) -> None:
         self._update(WorkerUpdate(was_signaled=was_signaled))
 
+    def announce_disposable(self, is_disposable: bool) -> None:
+        self._update(WorkerUpdate(disposable_pid=os.getpid() if is_disposable else 0))
+
     def announce_stop(self) -> None:
         """Tell the launcher that this worker is exiting on request and must not be restarted."""
         self._update(WorkerUpdate(stopped=True))

@@ -87,7 +87,8 @@ class SnapshotServer:
         self._peaks: MemoryPeaks | None = None
         self._node = uuid4().hex
         self._greeting = Greeting(channel.PROTOCOL, self._node, mirrors=True)
-        self._connections: set[socket.socket] = set()
+        self._connections: dict[socket.socket, int] = {}
+        """The connections of workers, each with its latest ``WorkerUpdate.disposable_pid``."""
         self._report = DIRECTORY_REPORT.read(os.environ)
         """The file in which the launcher expects the checkpoint directory. None once it is written."""
         self._report_lock = threading.Lock()
@@ -187,6 +188,11 @@ class SnapshotServer:
             with suppress(OSError):
                 messages.send(connection, ServerUpdate(restart=True))
 
+    @property
+    def disposable_pids(self) -> set[int]:
+        """The processes that have nothing left to do once a restart has been announced."""
+        return set(self._connections.values()) - {0}
+
     def answer_restart(self, obstacle: str) -> None:
         """Answer the oldest request for a restart. Without an ``obstacle``, that worker exits."""
         with suppress(OSError):
@@ -262,7 +268,7 @@ class SnapshotServer:
                     self._serve_request(connection, messages.receive(connection, Request))
             except Exception as error:  # noqa: BLE001 - the worker fails, as it needs its slots to resume
                 error_log.record(error, SNAPSHOTS.name, "a worker cannot reach its snapshots")
-        self._connections.discard(connection)
+        self._connections.pop(connection, None)
 
     def _serve_request(self, connection: socket.socket, request: Request) -> None:
         """Serve one of three kinds of connection, until it closes.
@@ -296,7 +302,7 @@ class SnapshotServer:
             MIRRORS.call(mirror_service.end_session)
             SNAPSHOTS.call(self._writer.cancel_save)  # the resume writes whatever is still needed
         slots_by_rank = self._store.slots_for(path, request.ranks or 0)
-        self._connections.add(connection)
+        self._connections[connection] = 0
         # The workers write their snapshots directly to these descriptors, without further messages.
         for slots in slots_by_rank:
             channel.send(connection, {}, [slot.descriptor for slot in slots])
@@ -313,6 +319,8 @@ class SnapshotServer:
             if update.restart_for is not None and self.on_restart_request is not None:
                 self._requesters.append(connection)
                 self.on_restart_request(update.restart_for)
+            if update.disposable_pid is not None:
+                self._connections[connection] = update.disposable_pid
             with SNAPSHOTS:
                 self._apply(update, path)
 

@@ -96,6 +96,8 @@ class WorkerUpdate(Struct, frozen=True, omit_defaults=True):
     """A repeated step has spoiled the weights again: the rank, and whether its own gradients were NaN."""
     was_signaled: bool | None = None
     """Precedes ``stopped`` if a signal to only some ranks is the cause: whether this rank is among them."""
+    disposable_pid: int | None = None
+    """The worker's PID if a restart may kill it, because its script has no handler for SIGTERM, or else 0."""
 
 
 class ServerUpdate(Struct, frozen=True, omit_defaults=True):

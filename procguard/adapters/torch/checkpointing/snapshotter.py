@@ -56,12 +56,14 @@ from procguard.adapters.torch.checkpointing.saving.live_state import (
     read_without_snapshot,
 )
 from procguard.adapters.torch.checkpointing.saving.pool import BufferPool
+from procguard.adapters.torch.checkpointing.saving.restart_exit import RestartExit
 from procguard.adapters.torch.checkpointing.saving.retries import Retries
 from procguard.adapters.torch.checkpointing.saving.shutdown import FinalCheckpoint
 from procguard.adapters.torch.checkpointing.settings import ScriptSettings
 from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.state.model import ModelState
+from procguard.client.stop_signals import StopSignals
 from procguard.containment.parts import SNAPSHOTS
 from procguard.errors import CheckpointError, UsageError
 from procguard.exit_codes import STOPPED, forbid_restart
@@ -99,8 +101,8 @@ class Snapshotter:
             saved.
         job: identifies a job with several replicas. None for a single-replica job.
         is_only_replica: whether the job has no other replica that could heal this one.
-        exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set this option if the
-            process catches SIGTERM, in which case the signal alone would not stop the process.
+        signals: the process's stop signals. If they include SIGTERM, that signal alone would not stop the
+            process, so it exits when ``procguard-run`` announces a restart.
         may_diverge: whether the script averages its own gradients, so that replicated tensors can differ.
         needs_every_rank: whether each rank must resume with its own RNG state, buffers and data position.
         overhead: the fraction of training time that snapshots may take.
@@ -126,7 +128,7 @@ class Snapshotter:
         replica: str = "0",
         job: Job | None = None,
         is_only_replica: bool = True,
-        exits_on_restart: bool = False,
+        signals: StopSignals | None = None,
         may_diverge: bool = False,
         needs_every_rank: bool = False,
         overhead: float = OVERHEAD,
@@ -137,9 +139,10 @@ class Snapshotter:
         self.reached_step = 0
         self._ranks = ranks
         self._replica = replica
-        self._exits_on_restart = exits_on_restart
+        self._restart = RestartExit(signals)
         self._resources = ExitStack()
-        self._memory = memory = SnapshotMemory(directory, ranks, self._on_restart, self._resources)
+        self._memory = memory = SnapshotMemory(directory, ranks, self._restart.on_restart, self._resources)
+        self._restart.update_launcher(memory.link)
         self._writes = writes = DiskWrites(directory, options.keep_checkpoints, memory.link)
         job = job or Job(ONE_REPLICA, memory.job_ids)
         # All ranks label their snapshots with the same start time, by which a resume finds the latest
@@ -181,10 +184,6 @@ class Snapshotter:
             self._protection = Protection(
                 check, ranks, self.console, directory.path.name, outlives_process=memory.link is not None
             )
-
-    def _on_restart(self) -> None:
-        if self._exits_on_restart:
-            os._exit(STOPPED)
 
     # --- resuming -----------------------------------------------------------------------------------
 
@@ -303,6 +302,8 @@ class Snapshotter:
 
     def step_ended(self, step: int) -> bool:
         """Take a snapshot and begin a checkpoint, if they are due. Returns whether a rank voted to stop."""
+        self._restart.exit_if_restarting()
+        self._restart.update_launcher(self.launcher)
         agreed = self._voter.result()
         protection = self._protection
         self.just_saved = None
@@ -499,6 +500,7 @@ class Snapshotter:
         Raises:
             CheckpointError: the write failed.
         """
+        self._restart.exit_if_restarting()
         self.wait()
         final = FinalCheckpoint(
             self._ranks, self._memory, self._pool, self._voter, self._state, self._copier, self._writes
@@ -535,7 +537,7 @@ class Snapshotter:
 
     def close(self) -> None:
         """Release the checkpoint directory. ``procguard-run`` keeps any snapshots not yet written to disk."""
-        self._exits_on_restart = False
+        self._restart.close()
         self._writes.close()
         self.files.close()
         self._resources.close()

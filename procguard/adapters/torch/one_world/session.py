@@ -29,7 +29,6 @@ from __future__ import annotations
 import atexit
 import logging
 import os
-import signal
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -62,6 +61,7 @@ from procguard.client.step.work import require_positive_timedelta
 from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer
 from procguard.client.uncaught import install_exit_hook
+from procguard.containment.causes import is_device_fault
 from procguard.containment.observers import check_disabled_names
 from procguard.env import HAS_STATE, TrainerSettings
 from procguard.errors import UsageError
@@ -143,7 +143,7 @@ class Session:
             state.model,
             self._save,
             settings,
-            exits_on_restart=self.signals.handles(signal.SIGTERM),
+            signals=self.signals,
             may_diverge=True,
             needs_every_rank=needs_every_rank,
             overhead=overhead,
@@ -338,7 +338,11 @@ class Session:
         self._ctrl_c.raise_if_pending()
 
     def close_after_error(self) -> None:
-        self._close(has_failed=True)
+        try:
+            self._close(has_failed=True)
+        except RuntimeError as error:
+            if not is_device_fault(str(error)):  # that would only repeat the script's error, in another place
+                raise
         self._ctrl_c.raise_if_pending()
 
     def close_after_exit(self) -> None:

@@ -111,7 +111,7 @@ class ManagerCheckpoints:
                 replica=joined.replica_id,
                 job=job_of(joined) if manager.has_peers else None,
                 is_only_replica=is_only_replica,
-                exits_on_restart=manager.stops_on_sigterm,
+                signals=manager._stop_signals if manager.stops_on_sigterm else None,
             )
             self.snapshots.resume(state.read_saved, state.load)
         self._verified_step = state.step
