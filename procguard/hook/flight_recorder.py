@@ -6,6 +6,7 @@ import json
 import os
 import re
 import sys
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,9 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from procguard.containment import causes, parts
+    from procguard.system import stacks
     from procguard.system.cuda.threads import on_used_device
 else:
-    from . import causes, parts
+    from . import causes, parts, stacks
     from .cuda.threads import on_used_device
 
 DUMP_FUNCTIONS = {"gloo": "_dump_fr_trace", "nccl": "_dump_nccl_trace"}
@@ -32,17 +34,22 @@ NAMING_SHARE_MAX = 0.01
 NAMING_WINDOW_S = 60.0
 """Reading the names of new groups holds the GIL, so it may take only that share of this window."""
 COMPILATIONS = "_CompilationCallbackHandler__pending_callbacks_counter"
+TRITON_COMPILATION = {("/triton/runtime/autotuner.py", "_bench"), ("/triton/compiler/compiler.py", "compile")}
+"""The files and functions in which Triton tunes and compiles the kernels that a script calls directly."""
 COMPILATION_S_MAX = 600.0
 SIZE_VARIABLE = "TORCH_FR_BUFFER_SIZE"
 OLD_SIZE_VARIABLE = "TORCH_NCCL_TRACE_BUFFER_SIZE"
 RENAMED_IN = (2, 8)
 """Earlier releases of PyTorch read only the old name, and later ones warn about it."""
+START_EVENTS_VARIABLE = "TORCH_NCCL_ENABLE_TIMING"
+"""Lets the recorder tell a collective that waits for a peer from one that waits for an earlier kernel."""
 DEFAULT_SIZE = "2000"
 """The default of the releases in which the recorder is on."""
 
 
 def turn_on() -> None:
     """Give the recorder a buffer, unless the user has chosen a size. Most releases have none by default."""
+    os.environ.setdefault(START_EVENTS_VARIABLE, "1")
     if OLD_SIZE_VARIABLE in os.environ:
         return
     name = OLD_SIZE_VARIABLE if (_torch_release() or RENAMED_IN) < RENAMED_IN else SIZE_VARIABLE
@@ -115,6 +122,8 @@ class FlightRecorder:
         self._next_naming_at = float("-inf")
         self._is_active = False
         """Whether ``torch.distributed`` is known to be loaded, so that its dump functions can be called."""
+        self.is_communicating = False
+        """Whether ``groups`` has last found an NCCL operation that a GPU has begun and not finished."""
         self._has_failed = False
         self._compiled_at = 0.0
         self._compile_until = float("inf")
@@ -150,7 +159,7 @@ class FlightRecorder:
             )
 
     def _last_compile_time(self) -> float:
-        """Return the last time at which ``torch.compile`` was seen running.
+        """Return the last time at which ``torch.compile`` or Triton was seen compiling.
 
         This keeps a compilation from being mistaken for a hang, for up to ``COMPILATION_S_MAX`` seconds.
         """
@@ -158,7 +167,7 @@ class FlightRecorder:
         if handler is not None and not hasattr(handler, COMPILATIONS):
             report_gap("cannot tell when torch.compile runs, so a long compilation may look like a hang.")
         now = time.monotonic()
-        if not getattr(handler, COMPILATIONS, 0):
+        if not (getattr(handler, COMPILATIONS, 0) or _is_triton_compiling()):
             self._compile_until = now + COMPILATION_S_MAX
         elif now < self._compile_until:
             self._compiled_at = now
@@ -249,7 +258,10 @@ class FlightRecorder:
                 dumps = [dump(True, with_stacks, False) for dump in self._dump_functions("").values()]
             traces = map(pickle.loads, dumps)
             entries: dict[str, list[Any]] = {}
+            self.is_communicating = False
             for entry in (entry for trace in traces for entry in trace.get("entries", ())):
+                is_started = entry["state"] == "started" and not entry["retired"]
+                self.is_communicating |= is_started and _library(entry["profiling_name"]) == "nccl"
                 if not entry["is_p2p"]:
                     entries.setdefault(entry["process_group"][0], []).append(entry)
             existing = set(_group_names().values())
@@ -299,12 +311,28 @@ class FlightRecorder:
 
     def _disable(self, error: Exception) -> None:
         self._has_failed = True
+        if causes.is_device_fault(str(error)):  # the script's next CUDA call reports it
+            return
         if causes.is_unrelated_to_value(error) and not isinstance(error, (AttributeError, KeyError)):
             parts.DIAGNOSIS.record(error)  # unlike those, it is no sign of a change in PyTorch
         report_gap(
             f"cannot read PyTorch's flight recorder ({error}). Hang detection now requires "
             "report_progress(), and diagnosis uses only stacks."
         )
+
+
+def _is_triton_compiling() -> bool:
+    """Search all threads, because autograd runs a GPU's backward pass in one of its own."""
+    if "triton" not in sys.modules:
+        return False
+    threads = stacks.current_frames()
+    del threads[threading.get_ident()]  # it would form a reference cycle
+    codes = (frame.f_code for innermost in threads.values() for frame, _ in stacks.walk(innermost))
+    return any(
+        code.co_name == function and code.co_filename.endswith(file)
+        for code in codes
+        for file, function in TRITON_COMPILATION
+    )
 
 
 @cache

@@ -33,6 +33,7 @@ from . import gil, waits
 from .exceptions import CollectiveProgress, ExceptionLog, message_of
 from .flight_recorder import FlightRecorder, records_all_backends, report_gap, uses_nccl
 from .gpus.blocking import NcclBlocking
+from .gpus.waits import awaits_gradients
 from .locations import is_installed
 
 if TYPE_CHECKING:
@@ -247,6 +248,7 @@ class Inspector:
             groups = self._recorder.groups(with_stacks=with_stacks) if is_held else None
             return {
                 "groups": groups,
+                "is_communicating": bool(groups) and (self._recorder.is_communicating or awaits_gradients()),
                 # "0" is the default process group, which the recorder still lists after it was destroyed.
                 "has_left": "0" in (groups or {}) and not self._recorder.is_initialized(),
             }
@@ -267,7 +269,9 @@ class Inspector:
         self._uncaught = None
 
     def _failed_state(self, error: BaseException | None) -> dict[str, Any]:
-        state = self._collectives(with_stacks=True)
+        # After a fault of the device, the recorder's queries of events fail, and may abort the process.
+        is_device_fault = error is not None and causes.is_device_fault(message_of(error))
+        state = {} if is_device_fault else self._collectives(with_stacks=True)
         with causes.reading_script_objects():
             state["exception"] = self._exceptions.describe(error, "uncaught")
         return state

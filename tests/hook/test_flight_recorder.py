@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -38,7 +39,7 @@ def test_the_recorder_is_on_unless_the_user_has_set_its_size(version, given, add
         patch.delitem(sys.modules, "torch", raising=False)
         patch.setattr(os, "environ", environment)
         turn_on()
-    assert environment == given | added
+    assert environment == given | added | {"TORCH_NCCL_ENABLE_TIMING": "1"}
 
 
 def test_a_worker_has_the_size_before_its_script_starts(job):
@@ -148,3 +149,16 @@ def test_a_script_that_creates_a_group_in_each_step_loses_little_time_to_dumps(m
     assert answers[:5] == [True] * 5, "the groups of a script's start are named without delay"
     assert set(answers[-100:]) == {True, None}
     assert clock.dumping / clock.now == pytest.approx(0.01, rel=0.05)
+
+
+@pytest.mark.parametrize(("function", "is_compiling"), [("_bench", True), ("run", False)])
+def test_tritons_autotuning_in_another_thread_counts_as_compilation(monkeypatch, function, is_compiling):
+    monkeypatch.setitem(sys.modules, "triton", SimpleNamespace())
+    source = f"def {function}(entered, done): entered.set(); done.wait()"
+    exec(compile(source, "/site-packages/triton/runtime/autotuner.py", "exec"), names := {})
+    entered, done = threading.Event(), threading.Event()
+    threading.Thread(target=names[function], args=(entered, done), daemon=True).start()
+    entered.wait()
+    compiled_at = FlightRecorder()._last_compile_time()
+    done.set()
+    assert (compiled_at > 0) == is_compiling

@@ -147,8 +147,11 @@ class Collector:
                 has_crashed = failure is not None and failure.exitcode != 0
                 state = probe.final_state(self._hook, local_rank, state, may_have_crashed=has_crashed)
             if failure:
+                # NCCL's watchdog may abort a worker while the hook is still recording its exception.
+                raised_at = () if state.error else probe.stack_of_traceback(failure.traceback)
                 state = msgspec.structs.replace(
                     state,
+                    stack=raised_at or state.stack,
                     error=state.error or printable(abridge(failure.message, probe.ERROR_CHARS_MAX)),
                     traceback=printable(failure.traceback[-TRACEBACK_CHARS_MAX:]),
                     exit=printable(failure.text),

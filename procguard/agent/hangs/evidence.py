@@ -143,6 +143,7 @@ class RankState(msgspec.Struct, frozen=True):
         by_watchdog: A background thread, such as a watchdog, exited the process while its collectives were
             stalled.
         internal_error: The type and the place of ``error``, if that is a bug in ProcGuard.
+        is_communicating: Its GPU is known to have reached an NCCL operation that has not completed.
     """
 
     rank: int
@@ -164,6 +165,7 @@ class RankState(msgspec.Struct, frozen=True):
     has_left: bool = False
     by_watchdog: bool = False
     internal_error: str = ""
+    is_communicating: bool = False
 
     @property
     def lost_peer(self) -> bool:

@@ -36,6 +36,7 @@ from procguard.agent.hangs.evidence import (
 )
 from procguard.agent.hangs.positions import ANSWER_TIMEOUT_S, positions  # noqa: F401 - its released path
 from procguard.agent.workers.hook import WorkerHook, query_hook
+from procguard.containment.causes import is_device_fault
 from procguard.hook import gil
 from procguard.process.health.process_tree import descendants
 from procguard.process.health.stacks import dump_via_signal
@@ -153,7 +154,9 @@ def _exception_fields(exception: dict[str, Any], *, is_leaving: bool) -> dict[st
         if when == "uncaught":  # the earlier ones were being handled, as by a barrier in an ``except`` block
             when = "now"
     elif when == "uncaught" and chain:
-        return chain[-1]
+        # After a fault of the device, every cleanup raises the same error again, in another place.
+        faults = [link for link in chain if is_device_fault(link["error"])]
+        return faults[0] if faults and faults[-1] is chain[-1] else chain[-1]
     if errors := [link for link in handled if not link["error"].startswith("SystemExit:")] or handled:
         fields["caught"] = {**exception, **errors[-1], "when": when}
     return fields
@@ -277,6 +280,10 @@ def _busy_children(pid: int, file: Path, dump_busy_stacks: bool) -> Iterator[Hel
 def _dump(thread: int, file: Path) -> dict[int, Stack]:
     text = dump_via_signal(thread, stacks.HOOK_SIGNAL, file)
     return {ident: _frames(stack) for ident, stack in stacks.parse_dump(text).items()}
+
+
+def stack_of_traceback(text: str) -> Stack:
+    return _frames(stacks.parse_traceback(text))
 
 
 def _frames(stack: stacks.Stack) -> Stack:

@@ -65,8 +65,8 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
 def _find_cause(states: States, world_size: int, is_stalled: bool) -> Diagnosis:
     """Try the explanations from the strongest evidence to the weakest, and return the first that fits.
 
-    The order is: a rank's own error, mismatched collectives, ranks that are absent from an operation, an
-    abort, ranks that are still busy, caught exceptions, and a deadlock.
+    The order is: a rank's own error, mismatched collectives, ranks that are absent from an operation, a
+    kernel that does not return, an abort, ranks that are still busy, caught exceptions, and a deadlock.
     """
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
     # An abort is weaker evidence than other errors, because a peer's oversized tensor or delay can cause it.
@@ -77,6 +77,8 @@ def _find_cause(states: States, world_size: int, is_stalled: bool) -> Diagnosis:
     is_stalled = is_stalled or nccl_timed_out or any(state.timed_out for state in states.values())
     blockages = find_blockages(states)
     found = _diagnose_mismatch(states) or _blame_absent_ranks(states, blockages, is_stalled)
+    if found is None and is_stalled:
+        found = _blame_running_kernels(states)
     if found is None and failed:
         found = _blame_exception_handlers(states) or _diagnose_gloo_abort(failed)
         if found is None:
@@ -299,6 +301,21 @@ def _blame_absent_ranks(states: States, blockages: Sequence[Blockage], is_stalle
     # Blame an unresponsive rank only as a last resort: its machine may just be overloaded.
     proven = {rank: fault for rank, fault in faults.items() if not _is_unresponsive(states[rank])}
     return _blame(states, proven or faults) if faults else None
+
+
+def _blame_running_kernels(states: States) -> Diagnosis | None:
+    """Blame the ranks whose GPU has not reached a collective in which that of a peer waits.
+
+    The host runs ahead of its GPU, so such a rank has called the collective like all others.
+    """
+    pending = [(states[rank], name, call) for rank, name, call in blocked_calls(states) if call.is_pending]
+    begun = {(name, call.number) for state, name, call in pending if state.is_communicating}
+    faults = {
+        state.rank: f"has a GPU kernel that does not return, so {call_name(call, name)} cannot begin"
+        for state, name, call in pending
+        if call.backend == "nccl" and not state.is_communicating and (name, call.number) in begun
+    }
+    return _blame(states, faults) if faults else None
 
 
 def _is_extra_call(states: States, blockage: Blockage, exited_ranks: Sequence[int]) -> bool:

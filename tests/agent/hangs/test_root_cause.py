@@ -69,6 +69,15 @@ def test_a_hang_report_blames_the_absent_rank_and_prints_identical_stacks_only_o
     assert "ranks 0-1, 3" in found.details
 
 
+def test_a_rank_whose_gpu_has_not_reached_the_collective_is_blamed_only_if_a_peers_gpu_has():
+    queued = [waiting(rank, backend="nccl") for rank in ALL]
+    reached = [replace(state, is_communicating=True) for state in queued]
+    found = stalled(reached[0], queued[1], reached[2], reached[3])
+    assert found.culprits == (1,)
+    assert "has a GPU kernel that does not return, so all_reduce #41 cannot begin" in found.summary
+    assert stalled(*queued).culprits == stalled(*reached).culprits == ()
+
+
 def test_a_host_is_blamed_only_if_all_ranks_have_reported():
     states = waiting(0), waiting(1), RankState(2, "node-b", error="OSError: disk"), waiting(3)
     assert failed(*states).hosts == ("node-b",)

@@ -33,6 +33,7 @@ View operators are not replaced either.
 CPU = torch.device("cpu")
 
 _runtime = ctypes.PyDLL(None)
+_device_assert = variable("device_assert")
 _queued = {}
 _tickets = itertools.count(1)
 
@@ -193,6 +194,8 @@ def _host_needs_values(operator, tensors):
 
 
 def _run_operator(operator, *args, **kwargs):
+    if _device_assert.value:
+        torch.cuda.synchronize()  # raises PyTorch's own error
     if error := _runtime.cudaGetLastError():  # like C10_CUDA_KERNEL_LAUNCH_CHECK
         raise RuntimeError(f"CUDA error {error}")
     tensors = _tensors_in([args, kwargs])

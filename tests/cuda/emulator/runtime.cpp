@@ -31,6 +31,7 @@ extern "C" {
 std::atomic<long> host_synchronizations{0};
 std::atomic<long> interpreter_exits{0};
 std::atomic<long> pinning_fails{0};
+std::atomic<long> device_assert{0};     // once it is set, launches, queries and waits fail in all threads
 std::atomic<long> pinned_bytes{0};      // by cudaHostRegister
 std::atomic<long> downloaded_bytes{0};  // by copies of tensors from a device to the host
 }
@@ -107,6 +108,7 @@ void wait_on_host(Position position) {
 
 cudaError_t synchronize(Position position) {
   audit_call();
+  if (device_assert) return cudaErrorAssert;
   host_synchronizations++;
   wait_on_host(position);
   return cudaSuccess;
@@ -230,12 +232,14 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
 
 cudaError_t cudaStreamQuery(cudaStream_t handle) {
   audit_call();
+  if (device_assert) return cudaErrorAssert;
   return Stream::of(handle).end().is_reached() ? cudaSuccess : cudaErrorNotReady;
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t handle) { return synchronize(Stream::of(handle).end()); }
 
 cudaError_t cudaDeviceSynchronize() {
+  if (device_assert) return cudaErrorAssert;
   std::unique_lock lock(registry().mutex);
   auto streams = registry().streams;
   lock.unlock();
@@ -276,6 +280,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t handle) {
+  if (device_assert) return cudaErrorAssert;
   Stream& stream = Stream::of(handle);
   if (event->is_timed) {
     event->reached_at = std::make_shared<Clock::time_point>(Clock::now());
@@ -290,6 +295,7 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t handle, uns
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
   audit_call();
+  if (device_assert) return cudaErrorAssert;
   return event->position.is_reached() ? cudaSuccess : cudaErrorNotReady;
 }
 

@@ -2,7 +2,7 @@
 
 At the end of a backward pass, DDP makes the stream wait for its all-reduces. One event on each side of that
 wait measures it without the communication that overlaps with computation. Events are read once they are
-complete, so the host never waits.
+complete, so the host never waits. In a hang, they also show which GPUs have finished their computation.
 
 In a job without replicas, ``one_world.observers`` creates a ``DeviceWaits`` and calls ``step_ended``.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -34,6 +34,7 @@ class _Pass(NamedTuple):
     """The events at the end of the previous backward pass, and around the wait of this pass."""
 
     began: Any
+    """None if the previous pass is unknown."""
     computed: Any
     reduced: Any
 
@@ -43,9 +44,11 @@ class DeviceWaits(StepObserver):
 
     totals = Totals()
     """The sums for this process. ``hook.wait_counts`` reads them from its own thread."""
+    passes: ClassVar[deque[_Pass]] = deque(maxlen=PASSES_MAX)
+    """The passes that the GPU may not have finished. ``hook.gpus.waits`` reads them during a hang."""
 
     def __init__(self, model: torch.nn.Module) -> None:
-        self._passes: deque[_Pass] = deque(maxlen=PASSES_MAX)
+        self.passes.clear()
         self._last_event: Any = None
         self._has_pass_in_step = False
         self._hooks: list[Any] = []
@@ -62,8 +65,10 @@ class DeviceWaits(StepObserver):
         if not self._has_pass_in_step:  # the parameter was unused, so this step's wait is unknown
             self._last_event = None
         self._has_pass_in_step = self._is_measuring = False
-        while self._passes and all(event.query() for event in self._passes[0]):
-            began, computed, reduced = self._passes.popleft()
+        while self.passes and all(event is None or event.query() for event in self.passes[0]):
+            began, computed, reduced = self.passes.popleft()
+            if began is None:
+                continue
             DeviceWaits.totals = Totals(
                 self.totals.measured_s + began.elapsed_time(reduced) / 1000,
                 self.totals.waiting_s + computed.elapsed_time(reduced) / 1000,
@@ -92,8 +97,7 @@ class DeviceWaits(StepObserver):
     @STRAGGLERS.function()
     def _after_wait(self, computed: Any) -> None:
         reduced = self._record()
-        if self._last_event is not None:
-            self._passes.append(_Pass(self._last_event, computed, reduced))
+        self.passes.append(_Pass(self._last_event, computed, reduced))
         self._last_event = reduced
         self._has_pass_in_step = True
         self._is_measuring = False
