@@ -18,7 +18,8 @@ from benchmarks.report import Target
 SNAPSHOT_BUDGETS = {"loop": 0.03, "trainer": 0.015}
 """The share of the training time that ProcGuard's snapshots may take by default."""
 FINAL_STEPS = 4
-STANDBY_LIMIT_S = 30.0
+STANDBY_LIMITS_S = {"cuda": 30.0, "cpu": 3.0}
+"""On busy CPUs, the standby takes minutes, and the tiny form runs just as well without it."""
 
 
 def measure_kills(script: str, is_compiled: bool, bench: Bench, part: str, peers: Sequence[str]) -> None:
@@ -66,7 +67,7 @@ def _kill(job: Job, plan: Plan) -> float:
     job.await_event(HOLD)
     if plan.peer == PROCGUARD:
         # A real job has been running for much longer than its standby needs to import.
-        give_up_at = time.monotonic() + STANDBY_LIMIT_S
+        give_up_at = time.monotonic() + STANDBY_LIMITS_S[plan.workload.device]
         job.wait(lambda _: _has_standby(job) or time.monotonic() > give_up_at, "the standby was ready")
     host_mib = host_memory.private_mib(job.processes()) + host_memory.shared_mib()
     job.release()

@@ -62,7 +62,7 @@ def has_exited(pid: int) -> bool:
 
 def launcher_log(log_directory: Path) -> list[dict[str, Any]]:
     """Return the events of each ``procguard-run`` that had this ``--log-dir``, in order of time."""
-    entries = []
+    entries: list[dict[str, Any]] = []
     for path in log_directory.rglob("events.jsonl"):
         entries += map(json.loads, path.read_text("utf-8").split("\n")[:-1])
     return sorted(entries, key=lambda entry: entry["timestamp"])
