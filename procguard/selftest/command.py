@@ -18,7 +18,7 @@ import msgspec
 
 from procguard.errors import UsageError
 from procguard.selftest.job import Job, JobFailed
-from procguard.selftest.records import AUTO, PLAIN, REPLICAS, WORLD, Machine, Plan
+from procguard.selftest.records import AUTO, PLAIN, REPLICAS, SHARING, WORLD, Machine, Plan
 from procguard.selftest.results import Row
 from procguard.selftest.scenario import run_scenario
 from procguard.selftest.storage import check_storage
@@ -28,6 +28,8 @@ from procguard.system.text import printable, table
 MACHINE = "machine"
 CLEANUP_S = 10
 LOG_LINES_SHOWN = 20
+SHARING_TIME_SHARE = 1 / 3
+"""Limits the test of NCCL on one GPU, so that a hang there leaves time for the checks over Gloo."""
 
 
 @click.command()
@@ -80,10 +82,13 @@ def selftest(
         for row in rows:
             show(f"Storage {row.status}: {printable(row.detail)}")
     with TemporaryDirectory(prefix="procguard-selftest-", ignore_cleanup_errors=True) as directory:
+        deadline = began_at + timeout - CLEANUP_S
         jobs = {
-            name: Job(Path(directory, str(number)), began_at + timeout - CLEANUP_S)
+            name: Job(Path(directory, str(number)), deadline)
             for number, name in enumerate((MACHINE, PLAIN, WORLD, REPLICAS, AUTO))
         }
+        sharing_deadline = min(deadline, time.monotonic() + SHARING_TIME_SHARE * timeout)
+        jobs[SHARING] = Job(Path(directory, "sharing"), sharing_deadline)
         show("Looking for GPUs")
         try:
             machine = jobs[MACHINE].describe_machine()
@@ -115,13 +120,15 @@ def _train(
 ) -> list[Row]:
     gpus = machine.gpus[: machine.workers]
     backend = backend or ("inductor" if gpus else "aot_eager")
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(len(gpus)))))
+    plan = Plan(PLAIN, machine, visible, backend)
+    if len(gpus) == 1:
+        show("Testing whether NCCL lets two workers share the GPU")
+        machine.can_share_over_nccl = jobs[SHARING].can_share_over_nccl(plan)
     devices = f"{len(gpus)} x {', '.join(sorted(set(gpus)))}" if gpus else "CPUs (PyTorch finds no GPU)"
-    summary = (
-        f"{machine.workers} workers on {devices}, {'NCCL' if len(gpus) > 1 else 'Gloo'}, compiler: {backend}"
-    )
+    collectives = "NCCL" if machine.uses_nccl else "Gloo"
+    summary = f"{machine.workers} workers on {devices}, {collectives}, compiler: {backend}"
     if machine.framework:
         summary += f", {machine.framework} {machine.versions[machine.framework]}"
     show(f"Using {summary}")
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(len(gpus)))))
-    plan = Plan(PLAIN, machine, visible, backend)
     return [Row(MACHINE, "devices", "ok", summary), *run_scenario(jobs, plan, show)]

@@ -26,6 +26,7 @@ from procguard.selftest.records import (
     PLAIN,
     PLAN_FILE,
     REPLICAS,
+    SHARING,
     Commit,
     Machine,
     Plan,
@@ -69,19 +70,27 @@ class Job:
             self.wait_for_exit(0)
         return msgspec.json.decode((self._directory / MACHINE_FILE).read_bytes(), type=resolved(Machine))
 
+    def can_share_over_nccl(self, plan: Plan) -> bool:
+        """Return whether two plain PyTorch workers complete a collective of NCCL on the same GPU."""
+        try:
+            with self.training(msgspec.structs.replace(plan, mode=SHARING)):
+                self.wait_for_exit(0)
+        except JobFailed:
+            return False
+        return True
+
     @contextmanager
     def training(self, plan: Plan) -> Iterator[None]:
         """Start or resume the job, and kill what remains of it at the end of the block."""
         (self._directory / PLAN_FILE).write_bytes(msgspec.json.encode(plan))
         workers = plan.workers
-        # The launcher does not let replicas share a GPU, so hide a single one. ``trainer`` restores it.
-        environment = {"CUDA_VISIBLE_DEVICES": plan.visible_gpus if len(plan.machine.gpus) >= workers else ""}
+        environment = {"CUDA_VISIBLE_DEVICES": plan.visible_gpus if plan.machine.gpus else ""}
         if workers > 2:
             # A replica with several GPUs uses two communicators concurrently, which could otherwise deadlock.
             environment["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"
         launcher = ["procguard.agent", "--checkpoint-dir=checkpoints"]
         options = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={workers}"]
-        if plan.mode == PLAIN:
+        if plan.mode in (PLAIN, SHARING):
             launcher = ["torch.distributed.run"]
         elif plan.mode == REPLICAS:
             options = ["--replicas=2", f"--nproc-per-node={workers // 2}"]

@@ -8,6 +8,7 @@ PLAIN = "plain PyTorch"
 WORLD = "one world"
 REPLICAS = "two replicas"
 AUTO = "auto-prepare"
+SHARING = "NCCL on one GPU"
 PLAN_FILE = "plan.json"
 COMMITS_FILE = "journal.jsonl"
 MACHINE_FILE = "machine.json"
@@ -22,6 +23,12 @@ class Machine(Struct):
     """The package with which ``--auto-prepare`` is tested."""
     shows_deadlocks: bool = True
     """Whether PyTorch's flight recorder covers Gloo, over which the ranks end each step."""
+    can_share_over_nccl: bool = False
+    """Whether there is one GPU, on which NCCL accepts two workers."""
+
+    @property
+    def uses_nccl(self) -> bool:
+        return len(self.gpus) > 1 or self.can_share_over_nccl
 
     @property
     def workers(self) -> int:

@@ -36,11 +36,13 @@ from procguard.selftest.records import (
     MISMATCH_FILE,
     PLAN_FILE,
     REPLICAS,
+    SHARING,
     WORLD,
     Commit,
     Machine,
     Plan,
 )
+from procguard.selftest.sharing import pose_as_own_host, try_all_reduce
 from procguard.selftest.workload import Workload
 from procguard.system.cuda.devices import devices_with_context
 from procguard.system.decoding import resolved
@@ -106,8 +108,7 @@ class Phases:
 
 
 def _train_world(plan: Plan, workload: Workload) -> None:
-    # With one GPU, both workers share it, which NCCL does not allow.
-    dist.init_process_group("nccl" if len(plan.machine.gpus) > 1 else "gloo")
+    dist.init_process_group("nccl" if plan.machine.uses_nccl else "gloo")
     model = DistributedDataParallel(workload.model, gradient_as_bucket_view=True)
     phases = Phases(plan, workload, model)
     optimizer = workload.optimizer
@@ -148,7 +149,7 @@ def _train_replica(plan: Plan, workload: Workload) -> None:
         DataLoader(TensorDataset(workload.tokens), workload.batch_size),
         global_batch_size=workload.global_batch_size,
         min_replica_size=1 if plan.is_fault_run else 2,
-        pg=ProcessGroupGloo() if len(plan.machine.gpus) == 1 else None,  # NCCL cannot share a GPU
+        pg=ProcessGroupGloo() if plan.machine.gpus and not plan.machine.uses_nccl else None,
     )
     phases = Phases(plan, workload, model)
     for step in manager.steps(phases.steps):
@@ -193,10 +194,13 @@ def main() -> None:
         Path(MACHINE_FILE).write_bytes(msgspec.json.encode(_describe()))
         return
     plan = msgspec.json.decode(Path(PLAN_FILE).read_bytes(), type=resolved(Plan))
+    if plan.mode == SHARING:
+        try_all_reduce()
+        return
+    if plan.machine.can_share_over_nccl:
+        pose_as_own_host(job_rank())
     device = torch.device("cpu")
     if gpus := len(plan.machine.gpus):
-        if gpus == 1:  # it was hidden from the launcher, which does not let replicas share a GPU
-            os.environ["CUDA_VISIBLE_DEVICES"] = plan.visible_gpus
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % gpus)
         torch.cuda.set_device(device)
         torch.set_float32_matmul_precision("highest")  # some containers default to TF32

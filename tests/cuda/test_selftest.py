@@ -14,5 +14,6 @@ def test_the_selftest_passes(gpus, tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(gpus))))
     code, report = selftest(tmp_path, "--compile-backend=none", trainer="tests.cuda.selftest_trainer")
     assert (code, report["gpus"]) == (0, ["Emulated GPU"] * gpus)
+    assert "NCCL" in report["checks"][0]["detail"]
     assert {each["check"] for each in report["checks"] if each["status"] != "ok"} == {"compiled"}
     assert sum(each["check"] == "other GPUs" for each in report["checks"]) == (3 if gpus > 1 else 0)

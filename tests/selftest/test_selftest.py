@@ -5,18 +5,21 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import sys
 import time
+from contextlib import contextmanager
 from unittest.mock import MagicMock
 
 import pytest
 
 from procguard.demo.processes import tagged_processes
+from procguard.selftest import command as selftest_command
 from procguard.selftest import job, results, storage
-from procguard.selftest.records import AUTO, PLAIN, REPLICAS, WORLD, Commit, Machine, Plan
+from procguard.selftest.records import AUTO, PLAIN, REPLICAS, SHARING, WORLD, Commit, Machine, Plan
 from procguard.selftest.results import KILL, KILL_ALL, PREEMPTION, Fault, judge_cost, judge_fault
 from procguard.selftest.scenario import run_scenario
 from procguard.snapshots.storage.local import LocalStorage
-from tests.harness.waiting import until
+from tests.harness.waiting import DEADLINE_S, until
 from tests.selftest.running import command, selftest
 
 
@@ -92,6 +95,22 @@ def test_a_slow_reference_is_not_reported_as_a_broken_compiler(error, detail):
     plain.last_step.return_value, plain.wait_for_exit.side_effect = 9, error
     *_, row = run_scenario({PLAIN: plain}, Plan(PLAIN, Machine({}, [], None), "", "inductor"), print)
     assert row == (PLAIN, "compiled", "skipped", detail)
+
+
+@pytest.mark.parametrize(("program", "uses_nccl"), [("", True), ("raise SystemExit(1)", False)])
+def test_two_workers_on_one_gpu_use_nccl_only_if_a_trial_succeeds(program, uses_nccl, tmp_path, monkeypatch):
+    @contextmanager
+    def run_program(*_):
+        with subprocess.Popen([sys.executable, "-c", program]) as launcher:
+            yield launcher
+
+    monkeypatch.setattr(job, "running_tagged", run_program)
+    monkeypatch.setattr(selftest_command, "run_scenario", lambda jobs, plan, show: plans.append(plan) or [])
+    plans = []
+    jobs = {SHARING: job.Job(tmp_path / "sharing", deadline=time.monotonic() + 2 * DEADLINE_S)}
+    (row,) = selftest_command._train(jobs, Machine({}, gpus=["GPU"]), backend=None, show=print)
+    assert plans[0].machine.uses_nccl == uses_nccl
+    assert ("NCCL" if uses_nccl else "Gloo") in row.detail
 
 
 def test_storage_must_be_writable_and_create_exclusively_and_is_left_as_it_was(tmp_path, monkeypatch):
