@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from tests.harness.process import REPOSITORY
 
 SCRIPT = """
@@ -44,8 +46,7 @@ def run(job, fault, *options):
 
 def test_the_rank_whose_kernel_does_not_return_is_the_culprit(job):
     output = run(job, "spin", "--progress-timeout=5")
-    assert "root cause: rank 1 " in output
-    assert "has a GPU kernel that does not return" in output
+    assert re.findall(r"(ranks? [-\d, ]+) on \S+ has a GPU kernel that does not return", output) == ["rank 1"]
 
 
 def test_a_device_side_assert_is_placed_in_the_line_that_first_reports_it(job):
@@ -56,4 +57,4 @@ def test_a_device_side_assert_is_placed_in_the_line_that_first_reports_it(job):
     }
     assert f"in assert_on_device (train.py:{line}): CUDA error: device-side assert" in cause
     assert "internal error" not in output
-    assert "flight recorder" not in output
+    assert "cannot read PyTorch" not in output

@@ -49,3 +49,12 @@ def test_snapshots_and_a_resume_leave_the_masks_as_in_plain_pytorch(tmp_path, af
     assert train(tmp_path / "healthy", after_step=after_step) == expected
     train(tmp_path / "resumed", last_step=STEPS // 2, after_step=after_step)
     assert train(tmp_path / "resumed", after_step=after_step) == expected
+
+
+def test_a_resume_without_the_state_reports_a_difference(tmp_path, monkeypatch, caplog):
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("procguard.adapters.torch.model.rnn_dropout.save", lambda rnns: [])
+        train(tmp_path, last_step=STEPS // 2)
+    assert train(tmp_path) != train()
+    assert "differs from the first attempt" in caplog.text
+    assert "matches" not in caplog.text

@@ -54,7 +54,7 @@ class _Intercepted(Exception):
 
 class _Interception(TorchDispatchMode):
     def __init__(self, *, may_seed: bool) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._may_seed = may_seed
 
     def __torch_dispatch__(

@@ -186,7 +186,7 @@ def _tensors_in(items: Any, parents: tuple[int, ...] = ()) -> Iterator[tuple[Pla
 
 def _at(owner: Any, place: Place) -> Any:
     """Return the value at a place, or None if the place no longer exists."""
-    value = _items_of_object(owner)
+    value: Any = _items_of_object(owner)
     for key in place:
         items = _items_of(value)
         if isinstance(items, dict):

@@ -49,9 +49,14 @@ def load(records: Sequence[DropoutRecord]) -> None:
             continue
         saved = record["state"]
         live = None if saved is None else cudnn.seeded_dropout_state(device)
-        # The size depends on the GPU's model. Seeding then advances the generator, which the check of the
-        # repeated step reports.
+        # The size depends on the GPU's model.
         if saved is not None and live is not None and live.shape == saved.shape:
             live.copy_(saved)
         else:
             cudnn.request_seeding(device)
+
+
+def is_restored(rnns: Sequence[nn.Module], records: Sequence[DropoutRecord]) -> bool:
+    """Return whether ``load`` has succeeded. The checkpoints of earlier releases have no records."""
+    has_state = [record["state"] is not None for record in save(rnns)]
+    return not has_state or has_state == [record["state"] is not None for record in records]

@@ -42,6 +42,7 @@ class SessionObservers(Observers[StepObserver]):
         super().__init__()
         self._console = snapshots.console
         self._ranks = ranks
+        self._state = state
         self._unchecked: Part | None = None
         """What the job has resumed from, until its next step has been compared."""
         incident = ranks.gather(None if ranks.rank else NAN_CHECK.call(stored_incident, snapshots))[0]
@@ -79,6 +80,8 @@ class SessionObservers(Observers[StepObserver]):
             return
         self._unchecked = None
         own = RESUME_CHECK.call(self._check.compare) if self._check else None
+        if own is not None and not self._state.has_exact_rng:
+            own.different.append(fingerprints.RNG)
         if part.ranks != self._ranks.size:
             text = f"Resumed from step {part.step} with another number of ranks, so it is not checked."
             self._console.show(text)

@@ -25,9 +25,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
+from procguard.adapters.torch.model import rnn_dropout
 from procguard.adapters.torch.model.optimizer_state import OptimizerList
 from procguard.adapters.torch.model.parallelism import ddp_modules
-from procguard.adapters.torch.model.rnn_dropout import rnns_with_dropout
 from procguard.adapters.torch.state import migration, rng
 from procguard.adapters.torch.state.attribute_loading import move_submodules
 from procguard.adapters.torch.state.attributes import Attributes, AttributesRecord
@@ -112,6 +112,7 @@ class JobState:
             the RNG state itself, because replicas share that code.
         objects: the ``declared`` objects by name.
         engine: the state of DeepSpeed or FSDP1, if the model uses one of them.
+        has_exact_rng: False if ``load`` could not restore the dropout state of cuDNN's RNNs.
     """
 
     def __init__(
@@ -146,7 +147,7 @@ class JobState:
             *others.overwritable_entries(("parts", "optimizers")),
         }
         models = [module, *(value for value in self.objects.values() if isinstance(value, nn.Module))]
-        self.model.rnns = rnns_with_dropout(inner for root in models for inner in root.modules())
+        self.model.rnns = rnn_dropout.rnns_with_dropout(inner for root in models for inner in root.modules())
         self._ddp = DdpState(module, self.model.parameters_in)
         self._attributes = self._discover(objects)
         self._trainable = Trainable(module)
@@ -165,6 +166,7 @@ class JobState:
             self.model.rearrange = partial(_move_submodules, self._attributes.graph)
         self._loaded: AttributesRecord | None = None
         """The record that ``load`` has applied, which ``finish_loading`` may have to apply again."""
+        self.has_exact_rng = True
         self._lost: list[str] = []
         self._lost_attributes: list[str] = []
 
@@ -328,6 +330,8 @@ class JobState:
         self._lost_attributes = lost.get("attributes", [])
         self._discovery.after_load()
         rng.restore_generators(state["rng"], step)
+        dropout = (state["rng"] or {}).get(rng.RNN_DROPOUT_KEY, ())
+        self.has_exact_rng = rnn_dropout.is_restored(self.model.rnns, dropout)
 
     def _name_restored(self, record: AttributesRecord) -> None:
         """List the discovered attributes that were set, because the script may not expect that."""
