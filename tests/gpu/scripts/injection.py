@@ -20,8 +20,8 @@ from tests.harness.waiting import until
 
 SPIN_S = 60
 STANDBY_WITHIN_S = 90
-STANDBY_SETTLES_S = 4 if PLAN.is_tiny else 0
-"""With ``--warm-restart``, a standby can be ready before the launcher has polled the last imports."""
+STANDBY_SETTLES_S = 3
+"""The launcher notices a worker's late imports after two polls, and its standby then imports again."""
 STEPS_AFTER_STANDBY = 3
 """The job trains again between the wait and the fault, so that the fault hits a busy device."""
 INJECTED = DIRECTORY / "injected"
@@ -119,7 +119,8 @@ def inject_if_due(step):
     if INJECTED.exists() and PLAN.fault != "assert-always":
         return
     # All ranks wait, because a rank that waited in a collective instead would keep a core and the GPU busy.
-    await_standbys()
+    if PLAN.standbys:
+        await_standbys(for_s=0 if step == PLAN.fault_step else STANDBY_SETTLES_S)
     if step == PLAN.fault_step and PLAN.victim == WORKER:
         inject(step)
 
@@ -130,23 +131,23 @@ def inject(step):
     FAULTS[PLAN.fault]()
 
 
-def await_standbys():
-    if PLAN.standbys:
-        until(
-            lambda: ready_standbys() >= PLAN.standbys, "the standby is ready", STANDBY_WITHIN_S, pause_s=0.1
-        )
+def await_standbys(for_s):
+    """Wait until the standbys have been ready for this long."""
+    unready_at = time.monotonic()
+
+    def have_settled():
+        nonlocal unready_at
+        if ready_standbys() < PLAN.standbys:
+            unready_at = time.monotonic()
+            return False
+        return time.monotonic() >= unready_at + for_s
+
+    until(have_settled, "the standby is ready", STANDBY_WITHIN_S, pause_s=0.1)
 
 
 def ready_standbys():
-    return sum(is_ready(watch.launcher_log(directory)) for directory in DIRECTORY.glob("logs/*"))
-
-
-def is_ready(launcher_log):
-    """A standby imports again when the workers have loaded further packages."""
-    entries = [entry for entry in launcher_log if entry["name"] in ("standby importing", "standby ready")]
-    if not entries or entries[-1]["name"] != "standby ready":
-        return False
-    return time.time() >= entries[-1]["timestamp"] / 1000 + STANDBY_SETTLES_S
+    logs = [path.read_text() for path in DIRECTORY.glob("logs/*/events.jsonl")]
+    return sum(log.rfind("standby ready") > log.rfind("standby importing") for log in logs)
 
 
 def check_that_stuck_workers_are_gone():
