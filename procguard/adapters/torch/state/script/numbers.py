@@ -68,7 +68,10 @@ class ScriptNumbers:
         return json.dumps(dict(list(self._changes().items())[:NUMBERS_MAX]))
 
     def load(self, record: str) -> None:
-        self._saved = json.loads(record)
+        """Call once the state is loaded. A number that has its saved value again was restored."""
+        live = _read()
+        saved = json.loads(record)
+        self._saved = {label: values for label, values in saved.items() if live.get(label) != values[-1]}
 
     def take_message(self) -> str:
         """Call after ``step_ended``. Returns a line once per resume, if any number has started over."""
