@@ -260,7 +260,7 @@ class FlightRecorder:
             entries: dict[str, list[Any]] = {}
             self.is_communicating = False
             for entry in (entry for trace in traces for entry in trace.get("entries", ())):
-                is_started = entry["state"] == "started" and not entry["retired"]
+                is_started = not entry["retired"] and entry["state"] == "started"
                 self.is_communicating |= is_started and _library(entry["profiling_name"]) == "nccl"
                 if not entry["is_p2p"]:
                     entries.setdefault(entry["process_group"][0], []).append(entry)

@@ -65,6 +65,7 @@ def test_only_the_internals_module_uses_private_names_frames_or_the_garbage_coll
     assert "_schedulers" in found.pop("internals/optimizers.py")
     for name in ("autograd", "data_loading", "dynamo", "fsdp", "loader_workers", "modules", "process_groups"):
         assert found.pop(f"internals/{name}.py")
+    assert "_cudnn_rnn" in found.pop("internals/cudnn.py")
     assert "_rebuild_buckets" in found.pop("internals/ddp.py")
     assert "_get_iterator" in found.pop("internals/loaders.py")
     assert "_getframe" in found.pop("internals/local_variables.py")

@@ -191,7 +191,7 @@ def test_a_client_logs_a_malformed_update_and_still_learns_of_a_restart(node, tm
     is_restarting, known = threading.Event(), set(node.server._connections)
     with closing(SnapshotClient(node.path)) as client:
         client.slots(tmp_path, 0, is_restarting.set)
-        (connection,) = until(lambda: node.server._connections - known)
+        (connection,) = until(lambda: node.server._connections.keys() - known)
         connection.send(b"[]")
         node.server.before_workers_stop(is_final=False)
         assert is_restarting.wait(DEADLINE_S)
