@@ -89,7 +89,7 @@ def loading_into_tensors(owner: Any, replaced: list[str] | None) -> Iterator[Non
 @contextmanager
 def keeping_tensors(owner: Any, may_overwrite: Callable[[Place], bool] = lambda _: True) -> Iterator[None]:
     """After the block, return the tensors of ``owner`` to their places, with the loaded values."""
-    held = [(place, tensor) for place, tensor in _tensors_in(_items_of_object(owner)) if may_overwrite(place)]
+    held = [(place, tensor) for place, tensor in _tensors_of(owner) if may_overwrite(place)]
     yield
     # Several places may have shared a tensor, as parameter groups share their default learning rate.
     filled = set[int]()
@@ -112,7 +112,7 @@ def _first_of(owner: Any) -> dict[Place, _Memory]:
     if owner not in _first_tensors:
         _first_tensors[owner] = {
             place: _memory_of(tensor)
-            for place, tensor in _tensors_in(_items_of_object(owner))
+            for place, tensor in _tensors_of(owner)
             if not _is_parameter_state(place)
         }
     first: dict[Place, _Memory] = _first_tensors[owner]
@@ -169,6 +169,16 @@ def _items_of(value: Any) -> Any:
     if isinstance(value, (dict, list)) or type(value) is tuple:
         return value
     return vars(value) if isinstance(value, (Optimizer, LRScheduler)) else None
+
+
+def _tensors_of(owner: Any) -> list[tuple[Place, torch.Tensor]]:
+    """Return all tensors of an optimizer or a scheduler, and the scalars of any other object.
+
+    The larger tensors of other objects are left to their own ``load_state_dict``.
+    """
+    items = _items_of_object(owner)
+    is_whole = hasattr(owner, "param_groups") or "optimizer" in items or "optimizers" in items
+    return [(place, tensor) for place, tensor in _tensors_in(items) if is_whole or tensor.numel() == 1]
 
 
 def _tensors_in(items: Any, parents: tuple[int, ...] = ()) -> Iterator[tuple[Place, torch.Tensor]]:
