@@ -204,7 +204,7 @@ class WorkerRunner:
         # checkpoint. In a drain (``awaits_step``), they must finish and save their step.
         if not (stop.awaits_step or stop.is_final):
             pids = self._state.pids.values()
-            blocked_workers.kill_after_grace(pids, self.snapshots.disposable_pids, self._note_kill)
+            blocked_workers.kill_after_grace(pids, self.snapshots.restart_graces, self._note_kill)
         if not stop.awaits_step:
             self.snapshots.before_workers_stop(is_final=stop.is_final)
         self.workers.begin_stop(Stop(reason, stop.reason), timeout_s, on_stopped, signal=stop.signal)

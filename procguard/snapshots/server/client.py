@@ -137,8 +137,8 @@ class SnapshotClient:
     def announce_partial_signal(self, *, was_signaled: bool) -> None:
         self._update(WorkerUpdate(was_signaled=was_signaled))
 
-    def announce_disposable(self, is_disposable: bool) -> None:
-        self._update(WorkerUpdate(disposable_pid=os.getpid() if is_disposable else 0))
+    def announce_restart_grace(self, grace_s: float) -> None:
+        self._update(WorkerUpdate(restart_grace=(os.getpid(), grace_s)))
 
     def announce_stop(self) -> None:
         """Tell the launcher that this worker is exiting on request and must not be restarted."""

@@ -87,8 +87,8 @@ class SnapshotServer:
         self._peaks: MemoryPeaks | None = None
         self._node = uuid4().hex
         self._greeting = Greeting(channel.PROTOCOL, self._node, mirrors=True)
-        self._connections: dict[socket.socket, int] = {}
-        """The connections of workers, each with its latest ``WorkerUpdate.disposable_pid``."""
+        self._connections: dict[socket.socket, tuple[int, float] | None] = {}
+        """The connections of workers, each with its latest ``WorkerUpdate.restart_grace``."""
         self._report = DIRECTORY_REPORT.read(os.environ)
         """The file in which the launcher expects the checkpoint directory. None once it is written."""
         self._report_lock = threading.Lock()
@@ -188,10 +188,9 @@ class SnapshotServer:
             with suppress(OSError):
                 messages.send(connection, ServerUpdate(restart=True))
 
-    @property
-    def disposable_pids(self) -> set[int]:
-        """The processes that have nothing left to do once a restart has been announced."""
-        return set(self._connections.values()) - {0}
+    def restart_graces(self) -> dict[int, float]:
+        """Return how long each connected worker needs after the announcement of a restart, by PID."""
+        return dict(filter(None, tuple(self._connections.values())))
 
     def answer_restart(self, obstacle: str) -> None:
         """Answer the oldest request for a restart. Without an ``obstacle``, that worker exits."""
@@ -302,7 +301,7 @@ class SnapshotServer:
             MIRRORS.call(mirror_service.end_session)
             SNAPSHOTS.call(self._writer.cancel_save)  # the resume writes whatever is still needed
         slots_by_rank = self._store.slots_for(path, request.ranks or 0)
-        self._connections[connection] = 0
+        self._connections[connection] = None
         # The workers write their snapshots directly to these descriptors, without further messages.
         for slots in slots_by_rank:
             channel.send(connection, {}, [slot.descriptor for slot in slots])
@@ -319,8 +318,8 @@ class SnapshotServer:
             if update.restart_for is not None and self.on_restart_request is not None:
                 self._requesters.append(connection)
                 self.on_restart_request(update.restart_for)
-            if update.disposable_pid is not None:
-                self._connections[connection] = update.disposable_pid
+            if update.restart_grace is not None:
+                self._connections[connection] = update.restart_grace
             with SNAPSHOTS:
                 self._apply(update, path)
 

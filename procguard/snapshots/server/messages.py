@@ -96,8 +96,8 @@ class WorkerUpdate(Struct, frozen=True, omit_defaults=True):
     """A repeated step has spoiled the weights again: the rank, and whether its own gradients were NaN."""
     was_signaled: bool | None = None
     """Precedes ``stopped`` if a signal to only some ranks is the cause: whether this rank is among them."""
-    disposable_pid: int | None = None
-    """The worker's PID if a restart may kill it, because its script has no handler for SIGTERM, or else 0."""
+    restart_grace: tuple[int, Annotated[float, Meta(ge=0, le=1e9)]] | None = None
+    """The worker's PID, and the seconds after the announcement of a restart at which it may be killed."""
 
 
 class ServerUpdate(Struct, frozen=True, omit_defaults=True):

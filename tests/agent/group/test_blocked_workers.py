@@ -15,7 +15,7 @@ from procguard import Checkpointer
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
-habit = sys.argv[1].split()[rank]
+habits = sys.argv[1].split()[rank].split(",")
 is_first = not Path("killed").exists()
 
 def hold_gil():
@@ -37,27 +37,27 @@ class Stuck(torch.utils.data.Dataset):
     def __getitem__(self, index):
         hold_gil()
 
-if habit == "early-handler":
+if "early-handler" in habits:
     signal.signal(signal.SIGTERM, handle)
 model = torch.nn.Linear(2, 2)
 loader = torch.utils.data.DataLoader(range(10))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 with Checkpointer(None, model, optimizer, loader=loader) as checkpointer:
-    if habit == "late-handler":
+    if "late-handler" in habits:
         signal.signal(signal.SIGTERM, handle)
     for epoch in checkpointer.epochs(1):
         for batch in loader:
             optimizer.step()
             if not (is_first and batch.item() == 5):
                 continue
-            if habit == "killed":
+            if "killed" in habits:
                 while not (Path("ready-0").exists() and Path("ready-1").exists()):
                     time.sleep(0.01)
                 Path("killed").touch()
                 os.kill(os.getpid(), signal.SIGKILL)
-            elif habit == "gil":
+            elif "gil" in habits:
                 hold_gil()
-            elif habit == "stuck-loader":
+            elif "stuck-loader" in habits:
                 stuck = torch.utils.data.DataLoader(Stuck(), num_workers=1, multiprocessing_context="fork")
                 next(iter(stuck))
             Path(f"ready-{rank}").touch()
@@ -81,6 +81,12 @@ def run(job, survivors):
 
 def test_survivors_that_cannot_run_python_do_not_delay_the_restart(job):
     run(job, survivors="gil stuck-loader")
+
+
+@pytest.mark.release
+def test_survivors_that_cannot_run_python_do_not_delay_the_restart_for_a_handler(job):
+    run(job, survivors="early-handler,gil late-handler,stuck-loader")
+    assert job.lines("handled-1") == ["15"]
 
 
 def test_the_scripts_own_handler_runs_once_and_to_its_end_as_under_torchrun(job):

@@ -6,7 +6,7 @@ old ones. After ``AdamW(parameters, lr=rate)``, ``rate.fill_()`` would no longer
 
 The exception is a tensor that training itself has replaced. After ``group["lr"] = rate * decay``, the script
 counts on ``rate`` to keep its value. ``watch`` remembers an object's *first* tensors, and ``state_of`` adds
-the places that no longer hold them to its state dict. A *place* is the path of keys that leads to a tensor.
+the places that no longer hold them to its state dict.
 """
 
 from __future__ import annotations
@@ -14,24 +14,22 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
-from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.weak import WeakIdKeyDictionary
 
+from procguard.adapters.torch.model import places
+from procguard.adapters.torch.model.places import Place
 from procguard.arrays.dtensors import is_dtensor, local
 from procguard.snapshots.state_keys import REPLACED_TENSORS_KEY
 
-DEPTH_MAX = 12
-
-Place = tuple[Any, ...]
 _Memory = tuple[StorageWeakRef, int]
 
 _first_tensors = WeakIdKeyDictionary()
-"""The ``_Memory`` at each place of each watched object. It keeps neither the object nor a tensor alive."""
+"""The ``_Memory`` at each place of each watched object, by its ID. It keeps no object or tensor alive."""
 
 
 def watch(owner: Any) -> None:
@@ -57,6 +55,18 @@ def load_state(owner: Any, state: Any) -> None:
     state, replaced = split_state(state)
     with loading_into_tensors(owner, replaced):
         owner.load_state_dict(state)
+
+
+def functions_for(load: Callable[[Any], Any], save: Callable[[], Any]) -> tuple[Any, Any]:
+    """Replace an object's own two methods with ``load_state`` and ``state_of``. Other functions stay."""
+    owner = getattr(save, "__self__", None)
+    if owner is None or (load, save) != (
+        getattr(owner, "load_state_dict", None),
+        getattr(owner, "state_dict", None),
+    ):
+        return load, save
+    watch(owner)
+    return partial(load_state, owner), partial(state_of, owner)
 
 
 def split_state(state: Any) -> tuple[Any, list[str] | None]:
@@ -94,34 +104,67 @@ def keeping_tensors(owner: Any, may_overwrite: Callable[[Place], bool] = lambda 
     # Several places may have shared a tensor, as parameter groups share their default learning rate.
     filled = set[int]()
     for place, tensor in held:
-        loaded = _at(owner, place)
+        loaded = places.value_at(owner, place)
         if loaded is tensor or not _can_hold(tensor, loaded):
             continue
         if _memory_of(tensor) != _memory_of(loaded):
             if id(tensor) not in filled:
                 tensor.detach().copy_(loaded.detach())
-            elif not torch.equal(local(tensor).cpu(), local(loaded).cpu()):
+            elif not _are_equal(tensor, loaded):
                 continue
         filled.add(id(tensor))
-        _put(owner, place, tensor)
+        places.put(owner, place, tensor)
+
+
+def is_loaded(tensor: torch.Tensor, saved: torch.Tensor) -> bool:
+    """Return whether ``tensor`` is a first tensor of a watched object, and has its saved value already.
+
+    Another object that holds it, as in ``model.rates = [rate]``, must then keep it too.
+    """
+    if not (_is_plain(tensor) and _is_plain(saved)):
+        return False
+    memory = _memory_of(tensor)
+    watched = (first for by_owner in _first_tensors.values() for first in by_owner.values())
+    return any(memory in first.values() for first in watched) and _are_equal(tensor, saved)
 
 
 def _first_of(owner: Any) -> dict[Place, _Memory]:
-    if not hasattr(owner, "__weakref__") or isinstance(owner, torch.nn.Module):  # a module loads in place
+    # A scheduler with ``__slots__`` has no weak references, but lives about as long as its optimizer.
+    anchor = owner if hasattr(owner, "__weakref__") else getattr(owner, "optimizer", None)
+    if not hasattr(anchor, "__weakref__") or isinstance(owner, torch.nn.Module):  # a module loads in place
         return {}
-    if owner not in _first_tensors:
-        _first_tensors[owner] = {
+    by_owner: dict[int, dict[Place, _Memory]] = _first_tensors.setdefault(anchor, {})
+    if id(owner) not in by_owner:
+        by_owner[id(owner)] = {
             place: _memory_of(tensor)
             for place, tensor in _tensors_of(owner)
             if not _is_parameter_state(place)
         }
-    first: dict[Place, _Memory] = _first_tensors[owner]
-    return first
+    return by_owner[id(owner)]
 
 
 def _holds_first(owner: Any, place: Place) -> bool:
     first = _first_of(owner).get(place)
-    return first is not None and _is_plain(tensor := _at(owner, place)) and _memory_of(tensor) == first
+    tensor = places.value_at(owner, place)
+    return first is not None and _is_plain(tensor) and _memory_of(tensor) == first
+
+
+def _tensors_of(owner: Any) -> list[tuple[Place, torch.Tensor]]:
+    """Return all tensors of an optimizer or a scheduler, and the scalars of any other object.
+
+    The larger tensors of other objects are left to their own ``load_state_dict``.
+    """
+    attributes = places.attributes_of(owner)
+    is_whole = hasattr(owner, "param_groups") or "optimizer" in attributes or "optimizers" in attributes
+    return [
+        (place, tensor)
+        for place, tensor in places.tensors_of(owner)
+        if _is_plain(tensor) and (is_whole or tensor.numel() == 1)
+    ]
+
+
+def _are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
+    return torch.equal(local(first).cpu(), local(second).cpu())
 
 
 def _memory_of(tensor: torch.Tensor) -> _Memory:
@@ -158,60 +201,3 @@ def _can_hold(tensor: torch.Tensor, loaded: Any) -> bool:
         and getattr(tensor, "placements", None) == getattr(loaded, "placements", None)
         and (tensor.device == loaded.device or tensor.numel() == 1)
     )
-
-
-def _items_of_object(owner: Any) -> dict[Any, Any]:
-    return {} if isinstance(owner, torch.nn.Module) else getattr(owner, "__dict__", {})
-
-
-def _items_of(value: Any) -> Any:
-    """Return the container that has the items of ``value``, or None if it is not searched."""
-    if isinstance(value, (dict, list)) or type(value) is tuple:
-        return value
-    return vars(value) if isinstance(value, (Optimizer, LRScheduler)) else None
-
-
-def _tensors_of(owner: Any) -> list[tuple[Place, torch.Tensor]]:
-    """Return all tensors of an optimizer or a scheduler, and the scalars of any other object.
-
-    The larger tensors of other objects are left to their own ``load_state_dict``.
-    """
-    items = _items_of_object(owner)
-    is_whole = hasattr(owner, "param_groups") or "optimizer" in items or "optimizers" in items
-    return [(place, tensor) for place, tensor in _tensors_in(items) if is_whole or tensor.numel() == 1]
-
-
-def _tensors_in(items: Any, parents: tuple[int, ...] = ()) -> Iterator[tuple[Place, torch.Tensor]]:
-    if id(items) in parents or len(parents) > DEPTH_MAX:
-        return
-    for key, value in dict.items(items) if isinstance(items, dict) else enumerate(items):
-        if isinstance(value, torch.Tensor):
-            if _is_plain(value):
-                yield (key,), value
-        # A scheduler does not load its optimizer, unlike a wrapper such as Accelerate's.
-        elif (inner := _items_of(value)) and not (key == "optimizer" and "last_epoch" in items):
-            for place, tensor in _tensors_in(inner, (*parents, id(items))):
-                yield (key, *place), tensor
-
-
-def _at(owner: Any, place: Place) -> Any:
-    """Return the value at a place, or None if the place no longer exists."""
-    value: Any = _items_of_object(owner)
-    for key in place:
-        items = _items_of(value)
-        if isinstance(items, dict):
-            value = dict.get(items, key)
-        elif items is not None and type(key) is int and key < len(items):
-            value = items[key]
-        else:
-            return None
-    return value
-
-
-def _put(owner: Any, place: Place, value: Any) -> None:
-    items = _items_of(_at(owner, place[:-1]))
-    index = place[-1]
-    if type(items) is tuple:  # such as Adam's ``betas``
-        _put(owner, place[:-1], (*items[:index], value, *items[index + 1 :]))
-    else:
-        items[index] = value

@@ -82,6 +82,7 @@ class Registered:
         for what, function in (("load_state_dict", load), ("state_dict", save)):
             if not callable(function):
                 raise UsageError(f"{what} of {key!r} is {function!r}; use a function")
+        load, save = held_tensors.functions_for(load, save)
         self._declarations[key] = encoded(save, load)
         if key in self._unclaimed:
             self._declarations[key].load(self._unclaimed.pop(key))

@@ -37,6 +37,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from procguard.adapters.torch import internals
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.state import objects, transforms
 from procguard.adapters.torch.state.graph import ObjectGraph, join
 from procguard.adapters.torch.state.shortcuts import logs
@@ -457,6 +458,8 @@ class ObjectDecoder(Decoder):
             from torch.distributed.tensor import distribute_tensor
 
             saved = distribute_tensor(saved, live.device_mesh, live.placements)
+        if fits and held_tensors.is_loaded(live, saved):
+            return live
         # A small tensor in a container may be a shared constant, such as an initial best score.
         is_own = fits and (len(self._path) == 1 or live.numel() > SMALL_NUMEL or live.requires_grad)
         if (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 
@@ -131,3 +132,48 @@ def test_a_state_without_a_record_never_overwrites_weights_that_an_average_began
     average = Decay(optimizer=None, factor=model.weight.detach())
     held_tensors.load_state(average, {"factor": torch.full((1, 1), 7.0)})
     assert (model.weight.item(), average.factor.item()) == (weight, 7.0)
+
+
+class NestedDecay:
+    """A scheduler without weak references, whose tensor is in a namespace."""
+
+    __slots__ = ("optimizer", "settings")
+
+    def __init__(self, optimizer, rate):
+        self.optimizer = optimizer
+        self.settings = SimpleNamespace(rate=rate)
+
+    def state_dict(self):
+        return {"rate": self.settings.rate}
+
+    def load_state_dict(self, state):
+        self.settings = SimpleNamespace(**state)
+
+
+def test_all_holders_of_a_rate_still_share_it_after_a_resume(tmp_path):
+    for steps_before in (0, 1):
+        model = torch.nn.Linear(1, 1)
+        rate = torch.tensor(1.0)
+        optimizer = torch.optim.Adam(model.parameters(), rate)
+        scheduler = NestedDecay(optimizer, rate)
+        model.rates = {"first": [rate]}
+        with Checkpointer(tmp_path, model, optimizer, {"scheduler": scheduler}) as checkpointer:
+            assert rate.item() == 0.5**steps_before
+            assert (
+                rate is optimizer.param_groups[0]["lr"] is scheduler.settings.rate is model.rates["first"][0]
+            )
+            rate.mul_(0.5)
+            checkpointer.end_step()
+
+
+def test_a_registered_object_keeps_its_tensor(tmp_path):
+    for steps_before in (0, 1):
+        script = Script("fills")
+        manager, model, optimizer = prepare(script.model, script.optimizer, None, checkpoint_dir=tmp_path)[:3]
+        decay = Decay(optimizer=None, factor=script.factor)
+        manager.register_state_dict_fn("decay", decay.load_state_dict, decay.state_dict)
+        assert script.factor.item() == pytest.approx(0.8**steps_before)
+        for _ in manager.steps(steps_before + 1):
+            script.update(model, optimizer)
+            decay.step()
+        manager.shutdown()

@@ -27,6 +27,11 @@ from procguard.system import stacks
 HANDLER_START_S = 1.0
 """How long a handler may take to begin. It never does if the main thread is blocked in a collective."""
 POLL_S = 0.02
+EXIT_S = 0.1
+"""How long the launcher waits before it kills a worker. One that is not blocked exits within this time."""
+ANSWER_S = 2.0
+"""The same for a script with a handler. A worker that is not blocked then asks for ``UNLIMITED_S``."""
+UNLIMITED_S = 1e9
 
 
 class RestartExit:
@@ -35,7 +40,8 @@ class RestartExit:
     def __init__(self, signals: StopSignals | None) -> None:
         self._signals = signals if signals is not None and signals.handles(SIGTERM) else None
         self._is_restarting = False
-        self._is_disposable = False
+        self._launcher: SnapshotClient | None = None
+        self._grace_s = 0.0
 
     def on_restart(self) -> None:
         """Call on a background thread, because the main thread may be blocked."""
@@ -44,6 +50,7 @@ class RestartExit:
         self._is_restarting = True
         if (handler := signals.script_handler(SIGTERM)) is None:
             os._exit(STOPPED)
+        self._ask_for(UNLIMITED_S)
         signals.divert(SIGTERM, partial(_exit_after, handler))
         time.sleep(HANDLER_START_S)
         while _is_in_signal_handler():
@@ -51,11 +58,15 @@ class RestartExit:
         os._exit(STOPPED)
 
     def update_launcher(self, launcher: SnapshotClient | None) -> None:
-        """Tell the launcher whether it may kill this process. The script can add a handler at any time."""
-        is_disposable = self._signals is not None and self._signals.script_handler(SIGTERM) is None
-        if launcher is not None and is_disposable != self._is_disposable:
-            self._is_disposable = is_disposable
-            launcher.announce_disposable(is_disposable)
+        """Tell the launcher when it may kill this process. The script can add a handler at any time."""
+        self._launcher = launcher
+        if self._signals is not None and not self._is_restarting:
+            self._ask_for(EXIT_S if self._signals.script_handler(SIGTERM) is None else ANSWER_S)
+
+    def _ask_for(self, grace_s: float) -> None:
+        if self._launcher is not None and grace_s != self._grace_s:
+            self._grace_s = grace_s
+            self._launcher.announce_restart_grace(grace_s)
 
     def exit_if_restarting(self) -> None:
         """Keep the main thread from saving a state of the failed round, while the handler is due."""

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple
 
 from procguard.adapters.torch.model import held_tensors
@@ -94,9 +93,9 @@ class Loop:
         """Add ``part`` to the training state, under a key such as "stream 1"."""
         self._registered[kind] += 1
         key = f"{kind} {self._registered[kind]}"
-        held_tensors.watch(part)
-        load = partial(held_tensors.load_state, part)
-        manager.register_state_dict_fn(key, load, partial(held_tensors.state_of, part))
+        manager.register_state_dict_fn(
+            key, *held_tensors.functions_for(part.load_state_dict, part.state_dict)
+        )
 
 
 def loop_of(manager: Any) -> Loop:

@@ -44,6 +44,7 @@ from procguard.adapters.torch.checkpointing.status import CheckpointStatus
 from procguard.adapters.torch.groups.group import TorchProcessGroup
 from procguard.adapters.torch.groups.rank_group import RankGroup
 from procguard.adapters.torch.groups.rank_values import all_gather_values
+from procguard.adapters.torch.model import held_tensors
 from procguard.adapters.torch.replicas.loop.driver import LoopDriver, LoopState
 from procguard.adapters.torch.replicas.loop.state import loop_of
 from procguard.adapters.torch.replicas.manager.manager_checkpoints import ManagerCheckpoints
@@ -445,7 +446,8 @@ class TrainingManager(Manager):
 
         If the job has resumed from a checkpoint, the state saved under ``key`` is loaded immediately.
         """
-        self.register_plain_part(key, *with_plain_values(load_state_dict, state_dict))
+        load, save = held_tensors.functions_for(load_state_dict, state_dict)
+        self.register_plain_part(key, *with_plain_values(load, save))
 
     def register_plain_part(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
