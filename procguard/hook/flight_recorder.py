@@ -41,15 +41,12 @@ SIZE_VARIABLE = "TORCH_FR_BUFFER_SIZE"
 OLD_SIZE_VARIABLE = "TORCH_NCCL_TRACE_BUFFER_SIZE"
 RENAMED_IN = (2, 8)
 """Earlier releases of PyTorch read only the old name, and later ones warn about it."""
-START_EVENTS_VARIABLE = "TORCH_NCCL_ENABLE_TIMING"
-"""Lets the recorder tell a collective that waits for a peer from one that waits for an earlier kernel."""
 DEFAULT_SIZE = "2000"
 """The default of the releases in which the recorder is on."""
 
 
 def turn_on() -> None:
     """Give the recorder a buffer, unless the user has chosen a size. Most releases have none by default."""
-    os.environ.setdefault(START_EVENTS_VARIABLE, "1")
     if OLD_SIZE_VARIABLE in os.environ:
         return
     name = OLD_SIZE_VARIABLE if (_torch_release() or RENAMED_IN) < RENAMED_IN else SIZE_VARIABLE
@@ -123,7 +120,10 @@ class FlightRecorder:
         self._is_active = False
         """Whether ``torch.distributed`` is known to be loaded, so that its dump functions can be called."""
         self.is_communicating = False
-        """Whether ``groups`` has last found an NCCL operation that a GPU has begun and not finished."""
+        """Whether ``groups`` has last found an NCCL operation that a GPU has begun and not finished.
+
+        Only the legacy backend records that, and only with ``TORCH_NCCL_ENABLE_TIMING``.
+        """
         self._has_failed = False
         self._compiled_at = 0.0
         self._compile_until = float("inf")

@@ -39,7 +39,7 @@ def test_the_recorder_is_on_unless_the_user_has_set_its_size(version, given, add
         patch.delitem(sys.modules, "torch", raising=False)
         patch.setattr(os, "environ", environment)
         turn_on()
-    assert environment == given | added | {"TORCH_NCCL_ENABLE_TIMING": "1"}
+    assert environment == given | added
 
 
 def test_a_worker_has_the_size_before_its_script_starts(job):
