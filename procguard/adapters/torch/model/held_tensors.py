@@ -164,7 +164,7 @@ def _tensors_of(owner: Any) -> list[tuple[Place, torch.Tensor]]:
 
 
 def _are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
-    return torch.equal(local(first).cpu(), local(second).cpu())
+    return bool(torch.equal(local(first).cpu(), local(second).cpu()))
 
 
 def _memory_of(tensor: torch.Tensor) -> _Memory:
