@@ -69,7 +69,19 @@ def test_a_counter_over_several_trainings_is_named():
     for training in first, second:
         training.batch_fetched()
         totals["steps"] += 20
-    resumed.load(second.save())
-    totals["steps"] = 0
+    record = second.save()
+    totals["steps"] = 0  # the restarted script does this before its state is loaded
+    resumed.load(record)
     resumed.batch_fetched()
     assert "`totals['steps']` (test_restart_messages.py) from 40 to 0" in resumed.take_message()
+
+
+def test_a_number_that_the_resume_has_restored_is_not_named_when_it_returns_to_its_first_value():
+    first, resumed = ScriptNumbers(), ScriptNumbers()
+    totals = {"turn": 0}
+    first.batch_fetched()
+    totals["turn"] = 1
+    resumed.load(first.save())
+    totals["turn"] = 0
+    resumed.step_ended()
+    assert not resumed.take_message()
