@@ -37,7 +37,7 @@ def killed_job(
     first_delays_s: dict[int, float] | None = None,
     resumed_delays_s: dict[int, float] | None = None,
 ) -> list[Event]:
-    """Return a job whose worker is killed after step 10, and starts again 1 s later."""
+    """Return a job whose worker is killed after step 10, and restarts 1 s later."""
     first = attempt(1, 1, range(1, 11), step_s, first_delays_s or {})
     fault = Event(first[-1].at + 0.001, FAULT, "0", pid=1, detail=KILL)
     resumed = attempt(2, fault.at + 1, range(resumed_step + 1, 15), step_s, resumed_delays_s or {})

@@ -29,6 +29,8 @@ def handle(number, frame):
     time.sleep(1.5)  # longer than a handler may take to begin
     with open(f"handled-{rank}", "a") as file:
         print(number, file=file)
+    if "early-handler" in habits:
+        raise OSError("the handler has failed")
 
 class Stuck(torch.utils.data.Dataset):
     def __len__(self):
@@ -77,6 +79,7 @@ def run(job, survivors):
     output = job.launch(SCRIPT, *options, arguments=[f"{survivors} killed"]).finish()
     assert "rank 2" in output
     assert "1 failure" in output
+    return output
 
 
 def test_survivors_that_cannot_run_python_do_not_delay_the_restart(job):
@@ -90,5 +93,5 @@ def test_survivors_that_cannot_run_python_do_not_delay_the_restart_for_a_handler
 
 
 def test_the_scripts_own_handler_runs_once_and_to_its_end_as_under_torchrun(job):
-    run(job, survivors="early-handler late-handler")
+    assert "OSError: the handler has failed" in run(job, survivors="early-handler late-handler")
     assert job.lines("handled-0") == job.lines("handled-1") == ["15"]

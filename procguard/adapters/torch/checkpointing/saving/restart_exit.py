@@ -10,6 +10,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -83,6 +84,8 @@ def _exit_after(handler: Callable[..., object], frame: FrameType | None) -> NoRe
         with suppress(SystemExit):
             handler(SIGTERM, frame)
         sys.stdout.flush()
+    except Exception:  # noqa: BLE001 - the script's handler has raised it, and the exit would hide it
+        traceback.print_exc()
     finally:
         os._exit(STOPPED)
 
